@@ -66,11 +66,12 @@ pub(super) async fn send<T>(
         };
         match judge(servers, slot, &node, error).await {
             Verdict::Again => tries.redirected().await?,
+            // Redis 6.2 also says so if it has the lock and lacks a companion.
+            Verdict::AtTarget(_) | Verdict::Moving(_) if form == Form::All => {}
             Verdict::AtTarget(node) => {
                 tries.redirected().await?;
                 target = Some(node);
             }
-            Verdict::Moving(_) if form == Form::All => {}
             Verdict::Moving(error) | Verdict::Wait(error) => tries.pause(error).await?,
             Verdict::Fail(error) => return Err(error),
         }
