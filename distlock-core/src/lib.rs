@@ -53,6 +53,7 @@
 //! - `sync`: a mutex that stays usable after a panic
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![forbid(unsafe_code)]
+#![cfg_attr(not(feature = "redis"), allow(dead_code, reason = "much serves only the stores on servers"))]
 
 mod acquire;
 mod backoff;

@@ -31,7 +31,6 @@ pub struct StoreError {
     /// Set by a store that knows how long the cause may last.
     borne_for: Duration,
     /// What the server does not let its client do, if that is the cause.
-    #[cfg(feature = "redis")]
     denial: Option<Denial>,
 }
 
@@ -73,7 +72,6 @@ impl fmt::Debug for StoreError {
 }
 
 /// What a server does not let its client do.
-#[cfg(feature = "redis")]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Denial {
     /// It forbids the command, or does not have it.
@@ -170,7 +168,6 @@ impl StoreError {
             source: None,
             outcome_unknown: matches!(kind, Disconnected | TimedOut | Nonsense),
             borne_for: Duration::ZERO,
-            #[cfg(feature = "redis")]
             denial: None,
         }
     }
@@ -195,7 +192,6 @@ impl StoreError {
     }
 
     /// The same error for a connection over which nothing was sent yet.
-    #[cfg(feature = "redis")]
     pub(crate) fn before_sending(mut self) -> Self {
         if matches!(self.kind, StoreErrorKind::Disconnected | StoreErrorKind::TimedOut) {
             self.kind = StoreErrorKind::Unreachable;
@@ -205,20 +201,17 @@ impl StoreError {
     }
 
     /// The same error, whose cause is that the server denies something.
-    #[cfg(feature = "redis")]
     pub(crate) fn because_of(mut self, denial: Option<Denial>) -> Self {
         self.denial = denial;
         self
     }
 
     /// What the server does not let its client do, if that is the cause.
-    #[cfg(feature = "redis")]
     pub(crate) fn denial(&self) -> Option<Denial> {
         self.denial
     }
 
     /// The same error for a command that was not sent.
-    #[cfg(feature = "redis")]
     pub(crate) fn unsent(mut self) -> Self {
         self.outcome_unknown = false;
         self
@@ -231,7 +224,6 @@ impl StoreError {
     }
 
     /// Adds the address of the server that the error came from.
-    #[cfg(feature = "redis")]
     pub(crate) fn at(mut self, address: &str) -> Self {
         self.detail = format!("{address}: {}", self.detail);
         self
@@ -243,7 +235,6 @@ impl StoreError {
     }
 
     /// The error that caused this one, if it is of this type.
-    #[cfg(feature = "redis")]
     pub(crate) fn cause<E: StdError + 'static>(&self) -> Option<&E> {
         self.source.as_deref()?.downcast_ref()
     }

@@ -41,7 +41,6 @@ impl<K, V> Default for Notes<K, V> {
 }
 
 impl<K: Clone + Eq + Hash, V: Copy> Notes<K, V> {
-    #[cfg(feature = "redis")]
     pub(super) fn note(&self, key: &K, value: V, now: Instant, until: Instant) {
         self.change(key, now, |_| Some((value, until)));
     }

@@ -6,9 +6,8 @@ use std::time::Duration;
 use super::redis::connect::credentials::Credentials;
 #[cfg(feature = "tls")]
 use super::redis::tls::Tls;
-#[cfg(feature = "redis")]
-use crate::error::LockError;
 use crate::{
+    error::LockError,
     limits::{
         DEFAULT_CONNECT_TIMEOUT, DEFAULT_FENCE_LIFETIME, DEFAULT_RESPONSE_TIMEOUT, DEFAULT_RESTART_DELAY,
     },
@@ -17,7 +16,6 @@ use crate::{
 
 /// How a store's servers are reached and used.
 #[derive(Clone)]
-#[cfg_attr(not(feature = "redis"), expect(dead_code, reason = "memory has no server"))]
 pub(crate) struct Settings {
     /// The namespace of the keys, if it is known.
     pub(crate) namespace: Option<String>,
@@ -58,7 +56,6 @@ pub(crate) struct Login {
 
 /// What a store's server is used as.
 #[derive(Clone, Copy, PartialEq, Eq)]
-#[cfg_attr(not(feature = "redis"), expect(dead_code, reason = "memory has no server"))]
 pub(crate) enum Role {
     /// The only server of its locks.
     Single,
@@ -96,7 +93,6 @@ impl Settings {
     ///
     /// # Errors
     /// [`LockError::Config`] that says what to write instead.
-    #[cfg(feature = "redis")]
     pub(super) fn check(&self) -> Result<(), LockError> {
         let timeouts =
             [("response_timeout", self.response_timeout), ("connect_timeout", self.connect_timeout)];
@@ -109,14 +105,12 @@ impl Settings {
     }
 
     /// How long a restarted server grants nothing; `None` for no time. It is for nodes of a quorum.
-    #[cfg(feature = "redis")]
     pub(super) fn delay_after_start(&self) -> Option<Duration> {
         Some(self.restart_delay).filter(|delay| self.role == Role::QuorumNode && !delay.is_zero())
     }
 
     /// The same for a server in another role. Only a server that stands alone has a failover delay and
     /// replicas of its own.
-    #[cfg(feature = "redis")]
     pub(crate) fn of(&self, role: Role) -> Self {
         Self { role, failover_delay: Duration::ZERO, replicas: 0, ..self.clone() }
     }
