@@ -4,7 +4,7 @@
 //! is missing if it was too long.
 
 use distlock_core::{
-    __private::{key_reused, result_not_kept, with_reason},
+    __private::{key_reused, result_not_kept},
     LockError,
 };
 use serde::{Serialize, de::DeserializeOwned};
@@ -86,10 +86,10 @@ pub fn kept<R: Replay>(
 /// # Errors
 /// The error itself if it is another one. [`LockError::KeyReused`] if the result is bound to another text, and
 /// [`LockError::AlreadyDone`] with the reason if there is no result to give back.
-pub fn replayed<R: Replay>(error: LockError, bound_to: &str) -> Result<R, LockError> {
-    let LockError::AlreadyDone { key, result, .. } = &error else { return Err(error) };
+pub fn replayed<R: Replay>(mut error: LockError, bound_to: &str) -> Result<R, LockError> {
+    let LockError::AlreadyDone { key, result, reason, .. } = &mut error else { return Err(error) };
     let (binding, value) = result.split_once('\n').unwrap_or((result, ""));
-    let reason = match serde_json::from_str::<String>(binding) {
+    let why = match serde_json::from_str::<String>(binding) {
         Ok(binding) if binding != bound_to => return Err(key_reused(key)),
         Ok(_) if value.is_empty() => "it was not kept".to_owned(),
         Ok(_) => match R::give_back(value) {
@@ -98,5 +98,6 @@ pub fn replayed<R: Replay>(error: LockError, bound_to: &str) -> Result<R, LockEr
         },
         Err(_) => "it was done by a call without `replay`".to_owned(),
     };
-    Err(with_reason(error, reason))
+    *reason = Some(why);
+    Err(error)
 }

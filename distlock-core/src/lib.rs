@@ -119,7 +119,7 @@ pub mod __private {
     #[cfg(feature = "redis")]
     pub use crate::store::redis::names_on_server;
     pub use crate::{
-        error::{key_reused, with_reason},
+        error::key_reused,
         events::{function_not_run, function_skipped, function_stopped, result_not_kept},
         manager::{HasManager, current_manager, parse_duration},
         request::acquire,

@@ -247,15 +247,6 @@ pub fn key_reused(key: &str) -> LockError {
     LockError::KeyReused { key: key.to_owned() }
 }
 
-/// Says of work that is done why its result cannot be given back.
-#[must_use]
-pub fn with_reason(mut error: LockError, why: String) -> LockError {
-    if let LockError::AlreadyDone { reason, .. } = &mut error {
-        *reason = Some(why);
-    }
-    error
-}
-
 impl fmt::Display for LockError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

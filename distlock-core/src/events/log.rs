@@ -97,13 +97,13 @@ pub fn result_not_kept(key: &str, template: &'static str, reason: &dyn Display) 
 
 /// A call was granted a key whose work is done, and gives it back.
 pub(crate) fn already_done(key: &Key) {
-    metrics::already_done(key.template());
+    metrics::count("distlock_already_done_total", key.template(), None);
     event!(debug, of: key, "the work is done already");
 }
 
 /// The store has not confirmed that the work of a key is done.
 pub(crate) fn not_marked(key: &Key, error: &LockError) {
-    metrics::not_marked(key.template());
+    metrics::count("distlock_not_marked_total", key.template(), None);
     event!(warn, of: key, ?error, "the work is done, which the store has not noted: it may be done again");
 }
 

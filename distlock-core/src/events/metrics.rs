@@ -15,14 +15,6 @@ pub(super) fn busy(template: &'static str) {
     count("distlock_busy_total", template, None);
 }
 
-pub(super) fn already_done(template: &'static str) {
-    count("distlock_already_done_total", template, None);
-}
-
-pub(super) fn not_marked(template: &'static str) {
-    count("distlock_not_marked_total", template, None);
-}
-
 pub(super) fn lost(template: &'static str, reason: LostReason) {
     let reason = match reason {
         LostReason::Expired => "expired",
@@ -71,7 +63,7 @@ pub(super) fn released(template: &'static str, held: Duration, margin: Duration)
 }
 
 #[cfg(feature = "metrics")]
-fn count(name: &'static str, template: &'static str, label: Option<(&'static str, &'static str)>) {
+pub(super) fn count(name: &'static str, template: &'static str, label: Option<(&'static str, &'static str)>) {
     super::quietly(|| {
         let counter = if let Some((label, value)) = label {
             metrics::counter!(name, "template" => template, label => value)
@@ -83,7 +75,12 @@ fn count(name: &'static str, template: &'static str, label: Option<(&'static str
 }
 
 #[cfg(not(feature = "metrics"))]
-fn count(_name: &'static str, _template: &'static str, _label: Option<(&'static str, &'static str)>) {}
+pub(super) fn count(
+    _name: &'static str,
+    _template: &'static str,
+    _label: Option<(&'static str, &'static str)>,
+) {
+}
 
 #[cfg(feature = "metrics")]
 fn record(name: &'static str, template: &'static str, duration: Duration) {

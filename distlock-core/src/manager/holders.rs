@@ -9,6 +9,7 @@ use crate::{
     error::LockError,
     events,
     holder::Holder,
+    key::Key,
     limits::MAX_PERMITS,
     store::{HolderPages, retry::send_with_retries},
 };
@@ -43,10 +44,7 @@ impl LockManager {
     /// # runtime.block_on(example()).unwrap();
     /// ```
     pub async fn inspect(&self, key: impl AsRef<str>) -> Result<Option<Holder>, LockError> {
-        let key = self.key(key.as_ref())?;
-        let store = &self.shared().store;
-        let (answer, _) = send_with_retries(|| store.inspect(&key)).await;
-        answer.map_err(|error| error.for_key(key.name()))
+        self.holder_of(self.key(key.as_ref())?).await
     }
 
     /// Returns all holders of a key, in the order of their [permits](crate::LockRequest::permits). A key without permits
@@ -72,13 +70,16 @@ impl LockManager {
     /// # runtime.block_on(example()).unwrap();
     /// ```
     pub async fn inspect_all(&self, key: impl AsRef<str>) -> Result<Vec<Holder>, LockError> {
-        let (key, store) = (self.key(key.as_ref())?, &self.shared().store);
-        let permits = if store.grants_permits() { MAX_PERMITS } else { 1 };
-        let keys: Vec<_> = (0..permits).map(|permit| key.at_permit(permit)).collect();
+        let key = self.key(key.as_ref())?;
+        let permits = if self.shared().store.grants_permits() { MAX_PERMITS } else { 1 };
         // All are asked in one round trip.
-        let asked = keys.iter().map(|key| async { send_with_retries(|| store.inspect(key)).await.0 });
-        let holders = try_join_all(asked).await.map_err(|error| error.for_key(key.name()))?;
+        let holders = try_join_all((0..permits).map(|permit| self.holder_of(key.at_permit(permit)))).await?;
         Ok(holders.into_iter().flatten().collect())
+    }
+
+    async fn holder_of(&self, key: Key) -> Result<Option<Holder>, LockError> {
+        let (answer, _) = send_with_retries(|| self.shared().store.inspect(&key)).await;
+        answer.map_err(|error| error.for_key(key.name()))
     }
 
     /// Lists the holders of all keys of this manager's namespace that begin with `prefix`, in no order. An
