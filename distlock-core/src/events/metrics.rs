@@ -1,32 +1,36 @@
 //! The metrics, by the facade `metrics`. Without the feature they cost nothing.
 //!
 //! `docs/monitoring.md` has the table of them. Each has the label `template`.
+#![cfg_attr(not(feature = "metrics"), allow(unused))]
 
-use std::time::Duration;
+use std::{collections::HashMap, sync::LazyLock};
 
-use crate::error::{LostReason, StoreErrorKind};
+use super::quietly;
+use crate::{
+    error::{StoreError, StoreErrorKind},
+    key::Key,
+    seam,
+    sync::Mutex,
+};
 
-pub(super) fn acquired(template: &'static str, waited: Duration) {
-    count("distlock_acquired_total", template, None);
-    record("distlock_wait_seconds", template, waited);
+/// Adds one to a counter, which may have a second label.
+pub(super) fn count(name: &'static str, template: &'static str, label: Option<(&'static str, &'static str)>) {
+    #[cfg(feature = "metrics")]
+    quietly(|| match label {
+        Some((label, value)) => metrics::counter!(name, "template" => template, label => value).increment(1),
+        None => metrics::counter!(name, "template" => template).increment(1),
+    });
 }
 
-pub(super) fn busy(template: &'static str) {
-    count("distlock_busy_total", template, None);
+/// Adds a duration to a histogram.
+pub(super) fn record(name: &'static str, key: &Key, seconds: f64) {
+    #[cfg(feature = "metrics")]
+    quietly(|| metrics::histogram!(name, "template" => key.template()).record(seconds));
 }
 
-pub(super) fn lost(template: &'static str, reason: LostReason) {
-    let reason = match reason {
-        LostReason::Expired => "expired",
-        LostReason::NotOwner => "not_owner",
-        LostReason::MaxHold => "max_hold",
-        LostReason::Shutdown => "shutdown",
-    };
-    count("distlock_lost_total", template, Some(("reason", reason)));
-}
-
-pub(super) fn store_error(template: &'static str, kind: StoreErrorKind) {
-    let kind = match kind {
+/// A command to the store has failed. It is counted only: what comes of it is reported.
+pub(crate) fn store_failed(key: &Key, error: &StoreError) {
+    let kind = match error.kind() {
         StoreErrorKind::Unreachable => "unreachable",
         StoreErrorKind::Disconnected => "disconnected",
         StoreErrorKind::TimedOut => "timed_out",
@@ -42,55 +46,8 @@ pub(super) fn store_error(template: &'static str, kind: StoreErrorKind) {
         // The program ends: no fault of the store.
         StoreErrorKind::ShutDown => return,
     };
-    count("distlock_store_errors_total", template, Some(("kind", kind)));
+    count("distlock_store_errors_total", key.template(), Some(("kind", kind)));
 }
-
-pub(super) fn release_failed(template: &'static str) {
-    count("distlock_releases_failed_total", template, None);
-}
-
-pub(super) fn renewed(template: &'static str) {
-    count("distlock_renewals_total", template, None);
-}
-
-pub(super) fn handed_over(template: &'static str, took: Duration) {
-    record("distlock_hand_over_seconds", template, took);
-}
-
-pub(super) fn released(template: &'static str, held: Duration, margin: Duration) {
-    record("distlock_hold_seconds", template, held);
-    record("distlock_margin_seconds", template, margin);
-}
-
-#[cfg(feature = "metrics")]
-pub(super) fn count(name: &'static str, template: &'static str, label: Option<(&'static str, &'static str)>) {
-    super::quietly(|| {
-        let counter = if let Some((label, value)) = label {
-            metrics::counter!(name, "template" => template, label => value)
-        } else {
-            metrics::counter!(name, "template" => template)
-        };
-        counter.increment(1);
-    });
-}
-
-#[cfg(not(feature = "metrics"))]
-pub(super) fn count(
-    _name: &'static str,
-    _template: &'static str,
-    _label: Option<(&'static str, &'static str)>,
-) {
-}
-
-#[cfg(feature = "metrics")]
-fn record(name: &'static str, template: &'static str, duration: Duration) {
-    super::quietly(|| {
-        metrics::histogram!(name, "template" => template).record(duration.as_secs_f64());
-    });
-}
-
-#[cfg(not(feature = "metrics"))]
-fn record(_name: &'static str, _template: &'static str, _duration: Duration) {}
 
 /// Tells the recorder, if one is installed, what the metrics mean.
 #[cfg(feature = "metrics")]
@@ -111,4 +68,123 @@ pub(crate) fn describe() {
     describe_histogram!("distlock_margin_seconds", Unit::Seconds, "The least that was left of the lease.");
     describe_gauge!("distlock_held", "Locks that are held.");
     describe_gauge!("distlock_waiting", "Calls with `wait` that have yet to be granted their key.");
+}
+
+/// What a gauge counts.
+#[derive(Clone, Copy)]
+pub(crate) enum Gauge {
+    LocksHeld,
+    CallsThatWait,
+}
+
+/// Counts in a gauge until it is dropped.
+pub(crate) struct Gauged {
+    #[cfg(feature = "metrics")]
+    _share: Share,
+}
+
+impl Gauged {
+    pub(crate) fn new(gauge: Gauge, template: &'static str) -> Self {
+        Self {
+            #[cfg(feature = "metrics")]
+            _share: Share::new(gauge, template),
+        }
+    }
+}
+
+/// The name of a gauge, and its template.
+type Series = (&'static str, &'static str);
+
+/// One of what a series counts.
+struct Share {
+    series: Series,
+    /// The process that it was counted in.
+    process: u32,
+}
+
+impl Share {
+    fn new(gauge: Gauge, template: &'static str) -> Self {
+        let name = match gauge {
+            Gauge::LocksHeld => "distlock_held",
+            Gauge::CallsThatWait => "distlock_waiting",
+        };
+        let share = Self { series: (name, template), process: seam::process_id() };
+        share.add(1);
+        share
+    }
+
+    fn add(&self, change: i32) {
+        static NUMBERS: LazyLock<Mutex<Numbers>> = LazyLock::new(Mutex::default);
+        // The recorder is told under the lock, so that it is told the latest number last.
+        NUMBERS.lock().add(
+            self.series,
+            change,
+            self.process,
+            seam::process_id(),
+            |(name, template), number| {
+                #[cfg(feature = "metrics")]
+                quietly(|| metrics::gauge!(name, "template" => template).set(number));
+            },
+        );
+    }
+}
+
+impl Drop for Share {
+    fn drop(&mut self) {
+        self.add(-1);
+    }
+}
+
+/// The numbers that the gauges show.
+///
+/// A recorder that is installed late, or a child of a fork, has not seen every change. So the recorder is told
+/// the number after each change, never the change.
+#[derive(Default)]
+struct Numbers {
+    /// The process that counts.
+    process: u32,
+    of: HashMap<Series, i32>,
+}
+
+impl Numbers {
+    /// Changes a number in `process`, for something that was `begun_in` it or in its parent. `set` is called for
+    /// each number that changes.
+    fn add(&mut self, series: Series, change: i32, begun_in: u32, process: u32, set: impl Fn(Series, i32)) {
+        // The child of a fork forgets what its parent held.
+        if self.process != process {
+            self.process = process;
+            self.of.drain().for_each(|(series, _)| set(series, 0));
+        }
+        if begun_in == process {
+            let number = self.of.entry(series).or_default();
+            *number += change;
+            set(series, *number);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use super::*;
+
+    #[test]
+    fn the_child_of_a_fork_begins_at_zero_and_ignores_what_its_parent_held() {
+        let (mut numbers, told) = (Numbers::default(), RefCell::new(HashMap::new()));
+        let set = |series, number| _ = told.borrow_mut().insert(series, number);
+        let series = ("distlock_held", "order:{id}");
+        numbers.add(series, 1, 1, 1, set);
+        numbers.add(series, 1, 1, 1, set);
+        assert_eq!(told.borrow()[&series], 2);
+        // The child drops a guard of its parent, and takes a lock of its own.
+        numbers.add(series, -1, 1, 2, set);
+        assert_eq!(told.borrow()[&series], 0);
+        numbers.add(series, 1, 2, 2, set);
+        assert_eq!(told.borrow()[&series], 1);
+        numbers.add(series, -1, 1, 2, set);
+        assert_eq!(told.borrow()[&series], 1);
+        numbers.add(series, -1, 2, 2, set);
+        assert_eq!(told.borrow()[&series], 0);
+    }
 }

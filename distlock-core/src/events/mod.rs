@@ -1,44 +1,389 @@
-//! What is logged and counted: events and spans by `tracing`, and metrics.
-//!
-//! - [`log`] has one function for each event. No other room logs.
-//! - [`spans`] are the two spans of a call: until it is granted the key, and while it holds it.
-//! - [`metrics`] has the metrics. The functions of [`log`] count too.
-//! - [`gauges`] counts what is held and what waits; `numbers` keeps the counts.
-//! - [`outage`] remembers that a server does not answer, so that an outage is logged once.
+//! What is logged and counted: the spans of a call, and one function for each event. No other module logs.
+//! `docs/monitoring.md` has the table of events, and [`metrics`] tells the recorder.
 //!
 //! With no subscriber, an event and a span each cost the comparison of a level with a static.
+//!
+//! Durations are in seconds. A key is given as the caller wrote it, and no owner token and no password ever. An
+//! error is given by its `Debug`, which has its sources too.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
-
-mod gauges;
-mod log;
-mod metrics;
-#[cfg(feature = "metrics")]
-mod numbers;
-#[cfg(feature = "redis")]
-mod outage;
-mod spans;
-
-pub(crate) use gauges::{Gauge, Gauged};
-#[cfg(any(feature = "axum", feature = "actix-web", feature = "tonic"))]
-pub(crate) use log::request_failed;
-pub(crate) use log::{
-    AcquireReport, Hold, acquire_left_to_ttl, already_done, broken, fence_not_kept, handed_over,
-    lease_healed, lease_not_healed, lost, namespace_pasted, node_down, node_up, not_marked, release_failed,
-    release_given_up, released, renewal_failed, renewed, store_failed, used_wrongly,
+use std::{
+    fmt::Display,
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
 };
-pub use log::{function_not_run, function_skipped, function_stopped, result_not_kept};
-#[cfg(feature = "redis")]
-pub(crate) use log::{queue_of_others, queue_refused, queues_back, server_weak};
+
+use tokio::time::Instant;
+use tracing::{Level, Span, dispatcher::with_default, field, level_filters::LevelFilter, span::Entered};
+
+use crate::{
+    error::{LockError, LostReason, StoreError, StoreErrorKind},
+    key::Key,
+    options::Wait,
+};
+
+mod metrics;
+
 #[cfg(feature = "metrics")]
 pub(crate) use metrics::describe;
-#[cfg(feature = "redis")]
-pub(crate) use outage::Outage;
-pub(crate) use spans::{HoldSpan, is_heard};
+pub(crate) use metrics::{Gauge, Gauged, store_failed};
+use metrics::{count, record};
+
+/// The target of all events and spans, for filters such as `RUST_LOG=distlock=debug`.
+const TARGET: &str = "distlock";
+
+/// An event of this crate, about a key if one is named first. A subscriber that panics costs no lock.
+macro_rules! event {
+    ($level:ident, of: $key:expr, $($rest:tt)+) => {
+        event!($level, key = $key.name(), template = $key.template(), $($rest)+)
+    };
+    ($level:ident, $($rest:tt)+) => {
+        quietly(|| tracing::$level!(target: TARGET, $($rest)+))
+    };
+}
 
 /// Calls a subscriber or a recorder. A panic of theirs must cost no lock: a log whose output is closed may
 /// panic at each event.
 fn quietly(report: impl FnOnce()) {
     // The hook for panics has told of it.
     let _ = catch_unwind(AssertUnwindSafe(report));
+}
+
+/// Whether a subscriber or a recorder may want what is reported of each call. It spares readings of the
+/// clock.
+#[inline]
+pub(crate) fn is_heard() -> bool {
+    cfg!(feature = "metrics") || may_want_spans()
+}
+
+fn may_want_spans() -> bool {
+    LevelFilter::current() >= Level::DEBUG
+}
+
+/// A span; none if no subscriber wants it. Boxed, so that a lease without it does not grow.
+#[derive(Default)]
+struct Slot(Option<Box<Span>>);
+
+impl Slot {
+    #[inline]
+    fn new(make: impl FnOnce() -> Span) -> Self {
+        Self(may_want_spans().then(make).filter(|span| !span.is_disabled()).map(Box::new))
+    }
+
+    fn record(&self, field: &str, value: impl field::Value) {
+        if let Some(span) = &self.0 {
+            quietly(|| _ = span.record(field, value));
+        }
+    }
+
+    /// Reports something inside of the span, to the span's subscriber: the thread of renewals has not the one
+    /// that a test has set for its own thread.
+    fn in_scope(&self, report: impl FnOnce()) {
+        quietly(|| match &self.0 {
+            Some(span) => {
+                let subscriber = span.with_subscriber(|(_, subscriber)| subscriber.clone());
+                with_default(&subscriber.unwrap_or_default(), || span.in_scope(report));
+            }
+            None => report(),
+        });
+    }
+}
+
+/// The span from a call to its grant or refusal. Without either, it says that the call was dropped.
+pub(crate) struct AcquireReport(Slot);
+
+impl AcquireReport {
+    #[inline]
+    pub(crate) fn begin(key: &str, template: &'static str, wait: Wait) -> Self {
+        Self(Slot::new(|| {
+            let wait = match wait {
+                Wait::No => 0.0,
+                Wait::UpTo(wait) => wait.as_secs_f64(),
+                Wait::Forever => f64::INFINITY,
+            };
+            tracing::debug_span!(target: TARGET, "distlock.acquire", key, template, wait, outcome = "dropped")
+        }))
+    }
+
+    /// The key was granted to a call that began at `started`.
+    #[inline]
+    pub(crate) fn granted(&self, key: &Key, hold: &HoldSpan, started: Instant) {
+        if is_heard() {
+            let waited = started.elapsed().as_secs_f64();
+            count("distlock_acquired_total", key.template(), None);
+            record("distlock_wait_seconds", key, waited);
+            hold.0.record("waited", waited);
+            self.end("granted", || event!(debug, of: key, waited, "lock granted"));
+        }
+    }
+
+    /// The call, which began at `started`, ends without the key.
+    #[cold]
+    pub(crate) fn refused(&self, error: &LockError, template: &'static str, started: Instant) {
+        use StoreErrorKind::{Refused, Unfit, WrongType};
+        let (key, waited) = (error.key(), started.elapsed().as_secs_f64());
+        match error {
+            LockError::Busy { .. } => {
+                count("distlock_busy_total", template, None);
+                self.end("busy", || event!(debug, key, template, waited, "lock busy"));
+            }
+            LockError::AlreadyDone { .. } => self.end("done", || {}),
+            LockError::Store { source, .. } if !matches!(source.kind(), Refused | Unfit | WrongType) => {
+                self.end("failed", || event!(debug, key, template, waited, ?error, "lock not acquired"));
+            }
+            _ => self.end("failed", || used_wrongly(error)),
+        }
+    }
+
+    fn end(&self, outcome: &str, report: impl FnOnce()) {
+        self.0.record("outcome", outcome);
+        self.0.in_scope(report);
+    }
+}
+
+/// The span from a grant to the end of the guard. The body runs inside of it.
+#[derive(Default)]
+pub(crate) struct HoldSpan(Slot);
+
+impl HoldSpan {
+    pub(crate) fn begin(key: &Key) -> Self {
+        Self(Slot::new(|| {
+            tracing::debug_span!(
+                target: TARGET,
+                "distlock.hold",
+                key = key.name(),
+                template = key.template(),
+                waited = field::Empty,
+                outcome = field::Empty,
+                held = field::Empty,
+                margin = field::Empty
+            )
+        }))
+    }
+
+    /// Enters the span, for one poll of the body.
+    pub(crate) fn enter(&self) -> Option<Entered<'_>> {
+        self.0.0.as_deref().map(Span::enter)
+    }
+}
+
+/// The namespace has a character at an end that was probably pasted along.
+pub(crate) fn namespace_pasted(namespace: &str) {
+    event!(
+        warn,
+        ?namespace,
+        "the namespace begins or ends with white space or a quote: programs without it lock other keys"
+    );
+}
+
+/// Only a change of the program or of the set-up helps.
+pub(crate) fn used_wrongly(error: &LockError) {
+    event!(error, key = error.key(), ?error, "a lock is used or configured in a wrong way");
+}
+
+/// A response of a web framework says that the service is at fault.
+#[cfg(any(feature = "axum", feature = "actix-web", feature = "tonic"))]
+pub(crate) fn request_failed(error: &LockError) {
+    event!(
+        error,
+        key = error.key(),
+        ?error,
+        "a request failed at a lock that is used or configured in a wrong way"
+    );
+}
+
+/// `on_busy` answers for a function, because another holder has the key, or its work is done.
+pub fn function_skipped(error: &LockError, template: &'static str) {
+    let key = error.key();
+    if let LockError::AlreadyDone { .. } = error {
+        event!(info, key, template, "call skipped: its work is done");
+    } else {
+        event!(info, key, template, "call skipped: the lock is busy");
+    }
+}
+
+/// `on_error = log` answers for a function.
+pub fn function_not_run(error: &LockError) {
+    event!(error, key = error.key(), ?error, "a locked function did not run to its end");
+}
+
+/// A body that was to run to its end was stopped: a fault of this library.
+pub fn function_stopped(error: &LockError) {
+    event!(error, key = error.key(), ?error, "a body with `on_lost = finish` was stopped");
+}
+
+/// The result of a function with `replay` was not kept. Later calls learn only that the work is done.
+pub fn result_not_kept(key: &str, template: &'static str, reason: &dyn Display) {
+    event!(warn, key, template, %reason, "the result of this call was not kept, only that its work is done");
+}
+
+/// A call was granted a key whose work is done, and gives it back.
+pub(crate) fn already_done(key: &Key) {
+    count("distlock_already_done_total", key.template(), None);
+    event!(debug, of: key, "the work is done already");
+}
+
+/// The store has not confirmed that the work of a key is done.
+pub(crate) fn not_marked(key: &Key, error: &LockError) {
+    count("distlock_not_marked_total", key.template(), None);
+    event!(warn, of: key, ?error, "the work is done, which the store has not noted: it may be done again");
+}
+
+/// A waiter has the key from a holder of this process, whose release began `took` ago.
+pub(crate) fn handed_over(key: &Key, took: Option<Duration>) {
+    let took = took.map(|took| took.as_secs_f64());
+    if let Some(took) = took {
+        record("distlock_hand_over_seconds", key, took);
+    }
+    event!(debug, of: key, took, "lock handed over");
+}
+
+/// How a lease was held.
+pub(crate) struct Hold {
+    pub(crate) outcome: &'static str,
+    pub(crate) held: Duration,
+    /// The least that was left of the validity.
+    pub(crate) margin: Duration,
+    pub(crate) longest_pause: Duration,
+    pub(crate) drift: Option<f64>,
+}
+
+/// A guard has ended.
+#[cold]
+pub(crate) fn released(key: &Key, HoldSpan(span): &HoldSpan, hold: &Hold) {
+    let Hold { outcome, held, margin, longest_pause, drift } = *hold;
+    let [held, margin, longest_pause] = [held, margin, longest_pause].map(|time| time.as_secs_f64());
+    record("distlock_hold_seconds", key, held);
+    record("distlock_margin_seconds", key, margin);
+    span.record("outcome", outcome);
+    span.record("held", held);
+    span.record("margin", margin);
+    span.in_scope(|| event!(debug, of: key, outcome, held, margin, longest_pause, drift, "lock released"));
+}
+
+#[cold]
+pub(crate) fn lost(key: &Key, HoldSpan(span): &HoldSpan, reason: LostReason) {
+    let label = match reason {
+        LostReason::Expired => "expired",
+        LostReason::NotOwner => "not_owner",
+        LostReason::MaxHold => "max_hold",
+        LostReason::Shutdown => "shutdown",
+    };
+    count("distlock_lost_total", key.template(), Some(("reason", label)));
+    span.in_scope(|| event!(warn, of: key, %reason, "lock lost"));
+}
+
+/// This process has broken the lock of the owner with this label.
+pub(crate) fn broken(key: &Key, holder: &str) {
+    event!(warn, key = key.name(), holder, "lock broken: its holder is not told yet");
+}
+
+/// A renewal was confirmed.
+pub(crate) fn renewed(key: &Key) {
+    count("distlock_renewals_total", key.template(), None);
+}
+
+pub(crate) fn renewal_failed(key: &Key, HoldSpan(span): &HoldSpan, error: &StoreError) {
+    store_failed(key, error);
+    span.in_scope(|| event!(debug, of: key, ?error, "renewal failed, trying again"));
+}
+
+pub(crate) fn fence_not_kept(key: &Key, error: &StoreError) {
+    event!(debug, of: key, ?error, "the fencing counter was not told to last");
+}
+
+pub(crate) fn release_failed(key: &Key, error: &LockError) {
+    event!(warn, of: key, ?error, "release failed, trying again");
+}
+
+/// A lease is left to its ttl.
+pub(crate) fn release_given_up(key: &Key, cause: &dyn Display) {
+    count("distlock_releases_failed_total", key.template(), None);
+    event!(warn, of: key, %cause, "lock not released: it ends with its ttl");
+}
+
+/// An acquire whose outcome is unknown is left to its ttl.
+pub(crate) fn acquire_left_to_ttl(key: &Key, cause: &dyn Display) {
+    event!(debug, of: key, %cause, "an acquire without an answer is left to its ttl");
+}
+
+pub(crate) fn server_weak(server: &str, finding: &str) {
+    event!(warn, server, finding, "the server weakens a promise");
+}
+
+pub(crate) fn node_down(node: &str, error: &StoreError) {
+    event!(warn, node, ?error, "a node of the quorum does not answer; skipping it");
+}
+
+pub(crate) fn node_up(node: &str) {
+    event!(info, node, "the node of the quorum answers again");
+}
+
+pub(crate) fn lease_healed(key: &Key, node: &str) {
+    event!(debug, of: key, node, "lease healed");
+}
+
+pub(crate) fn lease_not_healed(key: &Key, node: &str, error: &StoreError) {
+    event!(debug, of: key, node, ?error, "lease not healed");
+}
+
+/// The server refuses a command of a key's wait queue.
+pub(crate) fn queue_refused(key: &Key, error: &StoreError) {
+    event!(warn, of: key, ?error, "the server refuses a wait queue: waiters poll");
+}
+
+pub(crate) fn queues_back() {
+    event!(info, "the server has wait queues again");
+}
+
+/// Another library takes the key, too, or an older version of this one.
+pub(crate) fn queue_of_others(key: &Key) {
+    event!(info, of: key, "another library or version takes this key, too: waiters poll");
+}
+
+/// Whether a server is in an outage, as far as its store knows, so that an outage is logged once.
+#[derive(Default)]
+pub(crate) struct Outage {
+    /// The outage was logged. Set by the first failure, cleared by the first answer.
+    is_on: AtomicBool,
+    /// The server is a node of a quorum, which reports outages by itself.
+    is_silent: bool,
+}
+
+impl Outage {
+    /// For a server whose outages are reported elsewhere.
+    pub(crate) fn silent() -> Self {
+        Self { is_silent: true, ..Self::default() }
+    }
+
+    /// Called when no connection can be made.
+    pub(crate) fn no_connection(&self, server: &str, error: &StoreError) {
+        if error.is_transient() {
+            self.begin(server, error);
+        }
+    }
+
+    /// Called when a command has failed.
+    ///
+    /// A broken connection alone is not an outage: servers and proxies close idle connections, and the
+    /// command is sent again over a new one.
+    pub(crate) fn command_failed(&self, server: &str, error: &StoreError) {
+        if matches!(error.kind(), StoreErrorKind::TimedOut | StoreErrorKind::ReadOnly) {
+            self.begin(server, error);
+        }
+    }
+
+    /// Called when a command was answered.
+    pub(crate) fn answered(&self, server: &str) {
+        // The load spares each command a write.
+        if self.is_on.load(Ordering::Relaxed) && self.is_on.swap(false, Ordering::Relaxed) {
+            event!(info, server, "the server answers again");
+        }
+    }
+
+    fn begin(&self, server: &str, error: &StoreError) {
+        if !self.is_silent && !self.is_on.swap(true, Ordering::Relaxed) {
+            event!(warn, server, ?error, "the server does not answer");
+        }
+    }
 }
