@@ -130,10 +130,7 @@ pub mod __private {
 #[cfg(feature = "simulation")]
 #[doc(hidden)]
 pub mod simulation {
-    pub use crate::seam::{
-        InLane, live_in, records,
-        world::{Connecting, Stream, World},
-    };
+    pub use crate::seam::world::{Connecting, InLane, Stream, World, live_in, records};
 }
 
 #[cfg(doctest)]

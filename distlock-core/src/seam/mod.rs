@@ -3,47 +3,42 @@
 //! With the feature `simulation`, which is not part of the interface, a thread can be given a [`World`]. Each
 //! function here asks the world of its thread first. Without the feature there is no world to ask, and what
 //! is left is the host's own function.
-//!
-//! A simulation has many processes on one thread, and several runtimes in each. A **lane** is one runtime of
-//! one process. Each task belongs to the lane that spawned it, and the world decides whether it may run.
-//!
-//! - `world` is what a simulation has in place of the host.
-//! - `simulated` asks the world of the thread. Without the feature, `host` takes its place.
-//! - `process` knows the id of this process.
 // What only a world needs is unused without one.
 #![cfg_attr(not(feature = "simulation"), allow(dead_code, unreachable_pub))]
 
-use std::time::Duration;
+use std::{cell::RefCell, time::Duration};
 
+use forkguard::Guard;
 use tokio::{
     runtime::{Handle, Id, TryCurrentError},
     task::JoinHandle,
 };
-#[cfg(feature = "redis")]
 use uuid::Uuid;
 
-#[cfg(not(feature = "simulation"))]
-mod host;
-mod process;
-#[cfg(feature = "simulation")]
-mod simulated;
 pub(crate) mod world;
 
-#[cfg(not(feature = "simulation"))]
-use host as place;
-#[cfg(feature = "simulation")]
-use simulated as place;
+use world::{Connecting, World, replaced};
 
-use place::replaced;
-pub(crate) use place::{Counted, HashMap, OfThread, spawn};
+/// A map whose order of iteration differs from one program run to the next, unless a simulation needs the same.
+///
+/// Each lock asks such maps four times. With std's hasher, that took a fiftieth of its instructions.
+pub(crate) type HashMap<K, V> = std::collections::HashMap<K, V, Seed>;
+#[cfg(not(feature = "simulation"))]
+type Seed = foldhash::fast::RandomState;
 #[cfg(feature = "simulation")]
-pub use simulated::{InLane, live_in, records};
-#[cfg(feature = "redis")]
-use world::Connecting;
-#[cfg(feature = "redis")]
-pub(crate) use world::REGISTRATIONS;
-use world::World;
-pub(crate) use world::{LEASES, WAIT_QUEUES};
+type Seed = foldhash::fast::FixedState;
+
+/// Runs a task on the runtime.
+pub(crate) fn spawn<F>(runtime: &Handle, future: F) -> JoinHandle<F::Output>
+where
+    F: Future<Output: Send> + Send + 'static,
+{
+    #[cfg(feature = "simulation")]
+    if let Some(lane) = replaced(World::lane) {
+        return runtime.spawn(world::InLane::new(lane, future));
+    }
+    runtime.spawn(future)
+}
 
 /// Runs a task on the current runtime.
 ///
@@ -67,7 +62,7 @@ where
     F: Future<Output: Send> + Send + 'static,
 {
     let own = if replaced(|_| ()).is_some() { None } else { own() };
-    spawn(&own.unwrap_or_else(|| callers.clone()), future)
+    spawn(own.as_ref().unwrap_or(callers), future)
 }
 
 /// Tells one runtime from another.
@@ -103,7 +98,6 @@ pub(crate) fn fill_random(bytes: &mut [u8]) -> bool {
 }
 
 /// A random UUID v4.
-#[cfg(feature = "redis")]
 pub(crate) fn random_uuid() -> Uuid {
     let mut bytes = [0; 16];
     let filled = replaced(|world| world.fill_random(&mut bytes));
@@ -115,27 +109,31 @@ pub(crate) fn fraction() -> f64 {
     replaced(World::fraction).unwrap_or_else(fastrand::f64)
 }
 
-/// Puts the items into an order by chance.
-#[cfg(feature = "redis")]
-pub(crate) fn shuffle<T>(items: &mut [T]) {
-    if replaced(|_| ()).is_none() {
-        return fastrand::shuffle(items);
-    }
-    for rest in (1..items.len()).rev() {
-        #[expect(
-            clippy::cast_possible_truncation,
-            clippy::cast_sign_loss,
-            clippy::cast_precision_loss,
-            reason = "few"
-        )]
-        let other = (fraction() * (rest + 1) as f64) as usize;
-        items.swap(rest, other.min(rest));
-    }
-}
-
-/// The id of this process.
+/// The id of this process. `std::process::id` asks the system each time, which took a twentieth of the CPU
+/// time of a lock on a free key.
+///
+/// After the C library's `fork`, the child gets its own id. After a `fork` or `clone` by the bare system
+/// call, it gets its parent's.
 pub(crate) fn process_id() -> u32 {
-    place::process_in_world().unwrap_or_else(process::id)
+    thread_local! {
+        /// The id, and what notices that this is the copy in the child of a fork.
+        static OWN: RefCell<Option<(Guard, u32)>> = const { RefCell::new(None) };
+    }
+    if let Some(process) = world::process() {
+        return process;
+    }
+    OWN.try_with(|own| {
+        let mut own = own.borrow_mut();
+        if let Some((guard, id)) = &mut *own
+            && !guard.detected_fork()
+        {
+            return *id;
+        }
+        let id = std::process::id();
+        *own = Guard::try_new().ok().map(|guard| (guard, id));
+        id
+    })
+    .unwrap_or_else(|_| std::process::id())
 }
 
 /// For how long the host has been suspended, in a simulation.
@@ -149,7 +147,55 @@ pub(crate) fn wall_clock() -> Option<u64> {
 }
 
 /// A connection to a server, in a simulation.
-#[cfg(feature = "redis")]
 pub(crate) fn stream_to(address: impl FnOnce() -> String) -> Option<Connecting> {
     replaced(|world| world.stream_to(&address()))
+}
+
+/// A value that a thread keeps, of which the child of a fork has a copy.
+pub(crate) struct OfThread<T> {
+    value: RefCell<T>,
+    #[cfg(feature = "simulation")]
+    in_world: RefCell<world::ByProcess<T>>,
+}
+
+impl<T: Clone> OfThread<T> {
+    pub(crate) const fn new(value: T) -> Self {
+        Self {
+            value: RefCell::new(value),
+            #[cfg(feature = "simulation")]
+            in_world: RefCell::new(world::ByProcess::new()),
+        }
+    }
+
+    /// Calls `use_it` with the value.
+    #[inline]
+    pub(crate) fn with<R>(&self, use_it: impl FnOnce(&mut T) -> R) -> R {
+        let value = &mut *self.value.borrow_mut();
+        #[cfg(feature = "simulation")]
+        if let Some(value) = world::of_process(&mut self.in_world.borrow_mut(), value) {
+            return use_it(value);
+        }
+        use_it(value)
+    }
+}
+
+/// What is counted, and has to be gone when nobody locks any more.
+const KINDS: [&str; 3] = ["leases", "wait queues", "registered waiters"];
+pub(crate) const LEASES: usize = 0;
+pub(crate) const WAIT_QUEUES: usize = 1;
+pub(crate) const REGISTRATIONS: usize = 2;
+
+/// Counts the values that contain it, in a simulation.
+pub(crate) struct Counted<const KIND: usize> {
+    #[cfg(feature = "simulation")]
+    _count: Option<world::Count>,
+}
+
+impl<const KIND: usize> Default for Counted<KIND> {
+    fn default() -> Self {
+        Self {
+            #[cfg(feature = "simulation")]
+            _count: world::count(KINDS[KIND]),
+        }
+    }
 }

@@ -117,10 +117,9 @@ impl Servers {
     /// The servers that may tell the map: in random order the known ones, then those that the caller named.
     fn candidates(&self, suspect: Option<&Node>) -> Vec<Endpoint> {
         let mut known = self.slots.servers();
-        seam::shuffle(&mut known);
         let is_suspect =
             |host: &str, port| suspect.is_some_and(|node| node.host == host && node.port == port);
-        known.sort_by_key(|(host, port)| is_suspect(host, *port));
+        known.sort_by_cached_key(|(host, port)| (is_suspect(host, *port), seam::fraction().to_bits()));
         let known = known.iter().map(|(host, port)| self.seeds[0].of_node(host, *port));
         known.chain(self.seeds.iter().cloned()).collect()
     }
