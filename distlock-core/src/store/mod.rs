@@ -3,7 +3,7 @@
 //! - [`contract`] is the trait, [`hand_over`] has the types of its waiting half, [`diagnosis`]
 //!   says what its servers are like.
 //! - [`retry`] sends a command once more after a broken connection, for all who send commands.
-//! - [`notes`] remembers for a while what was found out about keys.
+//! - [`notes`] has the maps that forget.
 //! - [`settings`] says how servers are reached and used.
 //! - [`memory`], [`redis`](self::redis) and [`quorum`] are the stores.
 

@@ -1,14 +1,14 @@
-//! What was found out about keys a short time ago.
+//! Maps that forget: [`Notes`] are hints that may be lost at any time, and [`Swept`] keeps each value until it is
+//! over.
 
 use std::{
-    collections::HashMap,
     hash::Hash,
     sync::atomic::{AtomicBool, Ordering},
 };
 
 use tokio::time::Instant;
 
-use crate::sync::Mutex;
+use crate::{seam::HashMap, sync::Mutex};
 
 /// How many notes are kept at the most.
 const MOST: usize = 1024;
@@ -22,50 +22,29 @@ pub(super) struct Notes<K, V> {
 }
 
 struct Noted<K, V> {
-    notes: HashMap<K, Note<V>>,
+    /// Each note, and when it lapses.
+    notes: HashMap<K, (V, Instant)>,
     /// When the last of them lapses.
     latest: Option<Instant>,
 }
 
-#[derive(Clone, Copy)]
-struct Note<V> {
-    value: V,
-    until: Instant,
-}
-
 impl<K, V> Default for Notes<K, V> {
     fn default() -> Self {
-        let noted = Noted { notes: HashMap::new(), latest: None };
+        let noted = Noted { notes: HashMap::default(), latest: None };
         Self { any: AtomicBool::new(false), noted: Mutex::new(noted) }
     }
 }
 
 impl<K: Clone + Eq + Hash, V: Copy> Notes<K, V> {
     pub(super) fn note(&self, key: &K, value: V, now: Instant, until: Instant) {
-        self.change(key, now, |_| Some((value, until)));
-    }
-
-    /// Replaces the note about a key by what `change` makes of it.
-    pub(super) fn change(
-        &self,
-        key: &K,
-        now: Instant,
-        change: impl FnOnce(Option<V>) -> Option<(V, Instant)>,
-    ) {
-        let mut noted = self.noted.lock();
-        let Noted { notes, latest } = &mut *noted;
-        let before = notes.get(key).filter(|note| now < note.until).map(|note| note.value);
-        let Some((value, until)) = change(before) else {
-            notes.remove(key);
-            return;
-        };
+        let Noted { notes, latest } = &mut *self.noted.lock();
         if notes.len() >= MOST {
-            notes.retain(|_, note| now < note.until);
+            notes.retain(|_, (_, until)| now < *until);
             if notes.len() >= MOST {
                 notes.clear();
             }
         }
-        notes.insert(key.clone(), Note { value, until });
+        notes.insert(key.clone(), (value, until));
         *latest = (*latest).max(Some(until));
         self.any.store(true, Ordering::Relaxed);
     }
@@ -86,7 +65,34 @@ impl<K: Clone + Eq + Hash, V: Copy> Notes<K, V> {
             noted.notes.clear();
             self.any.store(false, Ordering::Relaxed);
         }
-        noted.notes.get(key).filter(|note| now < note.until).map(|note| note.value)
+        let &(value, until) = noted.notes.get(key)?;
+        (now < until).then_some(value)
+    }
+}
+
+/// A map whose values come to an end that nobody reports: a lease lapses, or a runtime stops.
+pub(super) struct Swept<K, V> {
+    pub(super) values: HashMap<K, V>,
+    /// The size at which the next sweep happens. Set by each sweep.
+    sweep_at: usize,
+}
+
+const FIRST_SWEEP_AT: usize = 64;
+
+impl<K, V> Default for Swept<K, V> {
+    fn default() -> Self {
+        Self { values: HashMap::default(), sweep_at: FIRST_SWEEP_AT }
+    }
+}
+
+impl<K: Eq + Hash, V> Swept<K, V> {
+    /// Inserts a value. Removes those that are over whenever the map may have doubled since the last time.
+    pub(super) fn insert(&mut self, key: K, value: V, is_over: impl Fn(&mut V) -> bool) {
+        if self.values.len() >= self.sweep_at {
+            self.values.retain(|_, value| !is_over(value));
+            self.sweep_at = (self.values.len() * 2).max(FIRST_SWEEP_AT);
+        }
+        self.values.insert(key, value);
     }
 }
 
@@ -121,5 +127,15 @@ mod tests {
             assert_eq!(notes.get(&number, || now), Some(()));
         }
         assert!(notes.noted.lock().notes.len() <= MOST);
+    }
+
+    #[test]
+    fn what_is_over_takes_a_bounded_amount_of_memory() {
+        let mut map = Swept::default();
+        for number in 0..100 * FIRST_SWEEP_AT {
+            map.insert(number, number, |value| *value > 10);
+            assert!(map.values.len() <= FIRST_SWEEP_AT);
+        }
+        assert_eq!(map.values.get(&10), Some(&10));
     }
 }

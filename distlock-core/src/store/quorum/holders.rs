@@ -1,7 +1,7 @@
 //! Who holds a key on a quorum, which keys are held, and how a lock is broken.
 //!
 //! A lock is broken on all nodes. Between the first of them and the last, the holder may renew its lease on a
-//! majority, and would then [heal](super::heal) the nodes where it is broken. So a node remembers whom it was
+//! majority, and would then [heal](super::owners) the nodes where it is broken. So a node remembers whom it was
 //! told to break, even if it does not hold the lease, and answers the owner's renewals and heals with "not
 //! the owner's". Once a majority has been told, no renewal can succeed.
 
@@ -11,7 +11,7 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 use tokio::time::timeout;
 
 use super::{
-    operations::{LEAST_PATIENCE, Quorum, RELEASE_PATIENCE},
+    LEAST_PATIENCE, Quorum, RELEASE_PATIENCE,
     round::Round,
     tally::{Tally, Verdict, majority, majority_free_in, majority_holder},
 };
@@ -19,7 +19,7 @@ use crate::{
     error::StoreError,
     holder::{Holder, HolderId},
     key::Key,
-    store::contract::{HolderPages, Store},
+    store::HolderPages,
 };
 
 /// How many keys of a list are looked up on all nodes at a time.
@@ -30,6 +30,7 @@ type Seen = Tally<Option<Holder>>;
 
 /// How far a list has come.
 struct Listing {
+    quorum: Arc<Quorum>,
     namespace: String,
     prefix: String,
     /// The node whose keys are being listed.
@@ -53,8 +54,7 @@ impl Quorum {
         key: &Key,
         is_enough: impl Fn(&Seen) -> bool,
     ) -> Result<(Option<Holder>, Seen), StoreError> {
-        let inspect = |store: &dyn Store, key: &Key| store.inspect(key);
-        let mut round = Round::start(&self.nodes, key, self.tally(), inspect);
+        let mut round = Round::start(&self.nodes, key, |store, key| store.inspect(key));
         round.decide(LEAST_PATIENCE).await;
         if matches!(round.tally.verdict(), Verdict::Rejected | Verdict::Divided) {
             // Whether one holder has a majority may depend on the slower nodes.
@@ -77,8 +77,7 @@ impl Quorum {
 
     /// Breaks the holder on all nodes.
     pub(super) async fn break_lock(&self, key: &Key, holder: HolderId) -> Result<bool, StoreError> {
-        let break_lock = move |store: &dyn Store, key: &Key| store.break_lock(key, holder);
-        let mut round = Round::start(&self.nodes, key, self.tally(), break_lock);
+        let mut round = Round::start(&self.nodes, key, move |store, key| store.break_lock(key, holder));
         round.decide(RELEASE_PATIENCE).await;
         let tally = round.finish(|_, _| {});
         match tally.verdict() {
@@ -96,41 +95,10 @@ impl Quorum {
             prefix: prefix.to_owned(),
             node: 0,
             pages: None,
-            listed: self.tally(),
+            listed: Tally::new(self.nodes.len()),
+            quorum: self,
         };
-        HolderPages::new(listing, move |listing| {
-            let quorum = Arc::clone(&self);
-            Box::pin(async move { quorum.next_page(listing).await })
-        })
-    }
-
-    async fn next_page(&self, mut at: Listing) -> Result<Option<(Vec<Holder>, Listing)>, StoreError> {
-        let all = self.nodes.len();
-        while at.listed.accepted() <= all - majority(all) {
-            let Some(node) = self.nodes.get(at.node) else { return Err(at.listed.error(&self.nodes)) };
-            let page = match node.check() {
-                Ok(()) => {
-                    let first = || node.store.list(&at.namespace, &at.prefix);
-                    at.pages.get_or_insert_with(first).next_page().await
-                }
-                Err(error) => Err(error),
-            };
-            let end = match page {
-                Ok(Some(page)) => {
-                    let keys = page.iter().filter_map(|holder| Key::new(&at.namespace, &holder.key).ok());
-                    let holders = self.new_holders(keys.collect(), &at.listed).await?;
-                    return Ok(Some((holders, at)));
-                }
-                Ok(None) => Ok(true),
-                Err(error) => {
-                    node.note_error(&error);
-                    Err(error)
-                }
-            };
-            at.listed.answers[at.node] = Some(end);
-            (at.node, at.pages) = (at.node + 1, None);
-        }
-        Ok(None)
+        HolderPages::new(listing, |listing| Box::pin(listing.next_page()))
     }
 
     /// The holders of the keys that were not listed with an earlier node.
@@ -143,6 +111,29 @@ impl Quorum {
         });
         let found = stream::iter(looks).buffer_unordered(LOOKUPS_AT_ONCE);
         found.try_filter_map(|holder| async { Ok(holder) }).try_collect().await
+    }
+}
+
+impl Listing {
+    async fn next_page(mut self) -> Result<Option<(Vec<Holder>, Self)>, StoreError> {
+        let Self { quorum, namespace, prefix, node: at, pages, listed } = &mut self;
+        let nodes = &quorum.nodes;
+        while listed.accepted() <= nodes.len() - majority(nodes.len()) {
+            let node = nodes.get(*at).ok_or_else(|| listed.error(nodes))?;
+            let page = match node.check() {
+                Ok(()) => pages.get_or_insert_with(|| node.store.list(namespace, prefix)).next_page().await,
+                Err(error) => Err(error),
+            };
+            if let Ok(Some(page)) = page {
+                let keys = page.iter().filter_map(|holder| Key::new(namespace, &holder.key).ok());
+                let holders = quorum.new_holders(keys.collect(), listed).await?;
+                return Ok(Some((holders, self)));
+            }
+            listed.answers[*at] = Some(page.map(|_| true).inspect_err(|error| node.note_error(error)));
+            *at += 1;
+            *pages = None;
+        }
+        Ok(None)
     }
 }
 

@@ -7,49 +7,53 @@
 //! - **What happens to a grant that comes too late?** Its node is told to release the key until it has done
 //!   so: see [`owners`].
 //!
-//! In reading order:
+//! This file has acquire, renew and release. The others, in reading order:
 //!
 //! - [`holders`] says who holds a key, lists the holders, and breaks a lock.
-//! - [`operations`] are acquire, renew and release over all nodes.
 //! - [`owners`] knows what each node may have of an owner. It sees to late grants, and has nodes take a lease
 //!   again that they have lost.
 //! - [`splits`] keeps waiters apart that have divided the nodes.
 //! - [`round`] sends one command to all nodes, and [`tally`] says what their answers amount to.
-//! - [`node`] is one store, and whether it answers. [`swept`] is a map that forgets what is over.
+//! - [`node`] is one store, and whether it answers.
 
-use std::{future::pending, sync::Arc, time::Duration};
+use std::{
+    future::pending,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 use futures_util::future::{join_all, select_all};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{
-    contract::HolderPages,
-    contract::{Acquired, DiagnosisFuture, Store, StoreFuture},
-    diagnosis::{Diagnosis, ServerDiagnosis},
-    hand_over::{Enqueue, HintFuture},
+    Acquired, Diagnosis, DiagnosisFuture, Enqueue, HintFuture, HolderPages, ServerDiagnosis, Store,
+    StoreFuture, notes::Swept,
 };
-#[cfg(feature = "redis")]
-use crate::error::StoreError;
 use crate::{
     clock::WallClock,
-    error::LockError,
+    error::{LockError, StoreError},
     holder::{Holder, HolderId},
     key::Key,
     seam,
+    sync::Mutex,
     token::{FencingToken, OwnerToken},
 };
 
 mod holders;
 mod node;
-mod operations;
 mod owners;
 mod round;
 mod splits;
-mod swept;
 mod tally;
 
 use node::{Node, Nodes};
-use operations::{Quorum, RELEASE_PATIENCE};
+use owners::{At, Owner};
+use round::Round;
+use splits::Splits;
+use tally::{Tally, Verdict, majority, majority_free_in, majority_holder};
 
 /// Keeps leases on a majority of independent stores, its nodes. No single node can lose a lease or delay one.
 ///
@@ -114,7 +118,6 @@ impl QuorumStore {
     }
 
     /// Checks that a majority answers.
-    #[cfg(feature = "redis")]
     pub(crate) async fn ping(&self) -> Result<(), StoreError> {
         self.quorum.inspect(&Key::stored("", node::PROBE_KEY)).await.map(drop)
     }
@@ -129,9 +132,9 @@ impl QuorumStore {
                 "a quorum of {} nodes; name 1 to {MAX_NODES}, best three or five that fail independently",
                 nodes.len()
             );
-            return Err(LockError::Config { key: String::new(), reason });
+            return Err(LockError::config(reason));
         }
-        Ok(Self { quorum: Arc::new(Quorum::new(nodes, wall_clock)) })
+        Ok(Self { quorum: Arc::new(Quorum { nodes, wall_clock, ..Quorum::default() }) })
     }
 }
 
@@ -227,5 +230,176 @@ impl Store for QuorumStore {
             sleep(MAX_HINT_DELAY.mul_f64(seam::fraction())).await;
             hint
         })
+    }
+}
+
+/// The nodes, and the state that operations share.
+#[derive(Default)]
+struct Quorum {
+    nodes: Nodes,
+    /// The owners of this process that have not left.
+    owners: Mutex<Swept<OwnerToken, Arc<Owner>>>,
+    /// The value of the highest fencing token that was granted here, over all keys. Raised by each fenced
+    /// acquire.
+    highest_fence: AtomicU64,
+    wall_clock: WallClock,
+    splits: Splits,
+}
+
+/// The least time that the slower nodes have once a majority has answered an acquire, or another command of
+/// an attempt.
+const LEAST_PATIENCE: Duration = Duration::from_millis(5);
+
+/// The same for a release, which is worth more patience: its caller wants to know whether the lease had ended
+/// before.
+const RELEASE_PATIENCE: Duration = Duration::from_millis(500);
+
+/// The same for a renewal, as a part of the ttl: contenders do not wait for it.
+const RENEWALS_PATIENCE_PER_TTL: u32 = 10;
+
+/// For how long an owner is released that did not acquire here.
+const UNKNOWN_TTL: Duration = Duration::from_secs(60);
+
+/// Each operation is one command to all nodes, decided by a majority. A fenced acquire may need two.
+impl Quorum {
+    /// Acquires on a majority, with a fencing token that a majority has stored if `fenced`.
+    async fn acquire(
+        &self,
+        key: &Key,
+        token: OwnerToken,
+        ttl: Duration,
+        fenced: bool,
+    ) -> Result<Acquired, StoreError> {
+        // All nodes are to draw this host's clock, or one more than the highest token granted here.
+        let highest = self.highest_fence.load(Ordering::Relaxed);
+        let proposal = fenced.then(|| FencingToken::draw(highest, self.wall_clock.micros(), None));
+        let mut round = Round::start(&self.nodes, key, move |store, key| match proposal {
+            Some(proposal) => store.acquire_proposed(key, &token, ttl, proposal),
+            None => store.acquire(key, &token, ttl, false),
+        });
+        let sent = round.sent;
+        let owner = Owner::new(&self.nodes, key, token, ttl, At::Asked, sent);
+        // Leases that are left to lapse are not released.
+        self.owners.lock().insert(token, Arc::clone(&owner), |other| other.has_ended(sent));
+        round.decide(LEAST_PATIENCE).await;
+        let took = round.sent.elapsed();
+        let tally = {
+            let owner = Arc::clone(&owner);
+            round.finish(move |node, answer| owner.note_acquired(node, answer))
+        };
+        let granted = match tally.verdict() {
+            Verdict::Accepted if fenced => self.agree_on_fence(key, &owner, &tally).await,
+            Verdict::Accepted => Ok(Some(Acquired::granted(None))),
+            // Contenders may have taken some nodes each.
+            Verdict::Rejected | Verdict::Divided => Ok(None),
+            Verdict::Failed => Err(tally.error(&self.nodes)),
+        };
+        if let Ok(Some(granted)) = granted {
+            self.splits.note_grant(key);
+            return Ok(granted);
+        }
+        // An attempt that failed must not keep the nodes that it got from others.
+        let _ = self.release(key, token, LEAST_PATIENCE).await;
+        granted.map(|_| self.refused(key, &tally, took))
+    }
+
+    /// The answer of an attempt that got no majority, although one has answered within this time.
+    fn refused(&self, key: &Key, tally: &Tally<Acquired>, took: Duration) -> Acquired {
+        let holder_of = |vote: &Acquired| {
+            let Acquired::Busy { remaining, holder } = vote else { return None };
+            let holder = holder.as_deref().cloned().unwrap_or_else(|| Holder::unknown(key.name()));
+            Some(holder.with_remaining(*remaining))
+        };
+        let holders: Vec<_> = tally.votes().filter_map(holder_of).collect();
+        let refused = Acquired::busy(majority_free_in(self.nodes.len(), &holders));
+        if let Some(holder) = majority_holder(self.nodes.len(), &holders) {
+            self.splits.note_holder(key);
+            return refused.held_by(holder.clone());
+        }
+        self.splits.note_split(key, took);
+        refused
+    }
+
+    /// Grants the highest of the fencing tokens that the nodes have granted, if they agree on it.
+    ///
+    /// A majority has to have stored exactly that token, so that every later holder is granted a higher one
+    /// by at least one node of its own majority. If fewer have it, all are told to raise theirs.
+    async fn agree_on_fence(
+        &self,
+        key: &Key,
+        owner: &Owner,
+        tally: &Tally<Acquired>,
+    ) -> Result<Option<Acquired>, StoreError> {
+        let fence_of = |vote: &Acquired| match vote {
+            Acquired::Granted { fence, .. } => *fence,
+            Acquired::Busy { .. } => None,
+        };
+        let fences: Vec<_> = tally.votes().filter_map(fence_of).collect();
+        let Some(&highest) = fences.iter().max() else { return Ok(None) };
+        self.highest_fence.fetch_max(highest.value(), Ordering::Relaxed);
+        let exact = fences.iter().filter(|fence| **fence == highest).count();
+        let is_agreed = exact >= majority(self.nodes.len())
+            || self.raise_fence(key, owner.token, highest, LEAST_PATIENCE).await?;
+        owner.note_fence(highest);
+        Ok(is_agreed.then(|| Acquired::granted(Some(highest))))
+    }
+
+    /// Raises the fencing counter on the nodes that hold the key, which also lets it last.
+    async fn raise_fence(
+        &self,
+        key: &Key,
+        token: OwnerToken,
+        fence: FencingToken,
+        least_patience: Duration,
+    ) -> Result<bool, StoreError> {
+        let mut round =
+            Round::start(&self.nodes, key, move |store, key| store.raise_fence(key, &token, fence));
+        round.decide(least_patience).await;
+        round.finish(|_, _| {}).answer(&self.nodes)
+    }
+
+    /// Renews on a majority, and then heals the nodes that have lost the lease.
+    async fn renew(&self, key: &Key, token: OwnerToken, ttl: Duration) -> Result<bool, StoreError> {
+        let owner = self.owners.lock().values.get(&token).cloned();
+        if let Some(owner) = owner.as_ref().filter(|owner| ttl < owner.ttl) {
+            // A renewal that shortens the lease is its end.
+            owner.leave();
+        }
+        let mut round = Round::start(&self.nodes, key, move |store, key| store.renew(key, &token, ttl));
+        round.decide(ttl / RENEWALS_PATIENCE_PER_TTL).await;
+        let renewed = owner.filter(|_| round.tally.verdict() == Verdict::Accepted);
+        if let Some(owner) = &renewed {
+            owner.note_renewed(round.sent);
+        }
+        let tally = round.finish(move |node, answer| {
+            if let (Some(owner), Ok(false)) = (&renewed, answer) {
+                owner.heal(node);
+            }
+        });
+        tally.answer(&self.nodes)
+    }
+
+    /// Releases on all nodes that may have something of the owner.
+    async fn release(
+        &self,
+        key: &Key,
+        token: OwnerToken,
+        least_patience: Duration,
+    ) -> Result<bool, StoreError> {
+        let unknown = || Owner::new(&self.nodes, key, token, UNKNOWN_TTL, At::Granted, Instant::now());
+        let owner = self.owners.lock().values.remove(&token).unwrap_or_else(unknown);
+        let states = owner.leave();
+        let tally =
+            Tally { answers: states.iter().map(|at| (*at == At::Nothing).then_some(Ok(false))).collect() };
+        let never_had_it = tally.rejected();
+        let mut round =
+            Round::complete(&self.nodes, key, tally, move |store, key| store.release(key, &token));
+        round.decide(least_patience).await;
+        let tally = round.finish(move |node, answer| owner.note_released(node, states[node], answer));
+        // Nodes that never had the key do not show that the lease was lost. Those that failed are told again.
+        if tally.verdict() == Verdict::Divided && tally.rejected() == never_had_it {
+            return Ok(true);
+        }
+        tally.answer(&self.nodes)
     }
 }

@@ -12,7 +12,6 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::swept::Swept;
 use crate::{
     backoff::Backoff,
     error::{StoreError, StoreErrorKind},
@@ -20,7 +19,7 @@ use crate::{
     key::Key,
     runtime::PerRuntime,
     seam::{self, RuntimeId},
-    store::contract::{Store, StoreFuture},
+    store::{Store, StoreFuture, notes::Swept},
     sync::Mutex,
 };
 

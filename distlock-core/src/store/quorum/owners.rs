@@ -22,7 +22,7 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep};
 
-use super::{node::Nodes, swept::Swept, tally::Vote};
+use super::{node::Nodes, tally::Vote};
 use crate::{
     backoff::Backoff,
     error::StoreError,
@@ -33,12 +33,6 @@ use crate::{
     sync::Mutex,
     token::{FencingToken, OwnerToken},
 };
-
-/// The owners of this process that have not left.
-pub(super) struct Owners {
-    nodes: Nodes,
-    present: Mutex<Swept<OwnerToken, Arc<Owner>>>,
-}
 
 /// An owner, from its acquire until no node has anything of it.
 pub(super) struct Owner {
@@ -71,43 +65,27 @@ pub(super) enum At {
     Nothing,
 }
 
-/// For how long an owner is released that did not acquire here.
-const UNKNOWN_TTL: Duration = Duration::from_secs(60);
-
 /// A heal that would last less than this is not worth sending.
 const LEAST_REST: Duration = Duration::from_millis(5);
 
-impl Owners {
-    pub(super) fn new(nodes: &Nodes) -> Self {
-        Self { nodes: nodes.clone(), present: Mutex::default() }
-    }
-
-    /// Notes an owner for which the nodes are asked from `sent` on.
-    pub(super) fn enter(&self, key: &Key, token: OwnerToken, ttl: Duration, sent: Instant) -> Arc<Owner> {
-        let owner = Arc::new(Owner::new(&self.nodes, key, token, ttl, At::Asked, sent));
-        // Leases that are left to lapse are not released.
-        let is_over = |owner: &Arc<Owner>| owner.state.lock().ends.is_none_or(|ends| ends < sent);
-        self.present.lock().insert(token, Arc::clone(&owner), is_over);
-        owner
-    }
-
-    pub(super) fn find(&self, token: &OwnerToken) -> Option<Arc<Owner>> {
-        self.present.lock().values.get(token).cloned()
-    }
-
-    /// Takes out an owner that is to be released.
-    pub(super) fn take(&self, key: &Key, token: OwnerToken) -> Arc<Owner> {
-        let owner = self.present.lock().values.remove(&token);
-        let unknown = || Owner::new(&self.nodes, key, token, UNKNOWN_TTL, At::Granted, Instant::now());
-        owner.unwrap_or_else(|| Arc::new(unknown()))
-    }
-}
-
 impl Owner {
-    fn new(nodes: &Nodes, key: &Key, token: OwnerToken, ttl: Duration, at: At, sent: Instant) -> Self {
+    /// An owner whose ttl counts from `sent`, with all nodes `at` one state.
+    pub(super) fn new(
+        nodes: &Nodes,
+        key: &Key,
+        token: OwnerToken,
+        ttl: Duration,
+        at: At,
+        sent: Instant,
+    ) -> Arc<Self> {
         let ttl = ttl.min(MAX_TTL);
         let state = State { at: vec![at; nodes.len()], ends: Some(sent + ttl), fence: None };
-        Self { nodes: nodes.clone(), key: key.clone(), token, ttl, state: Mutex::new(state) }
+        Arc::new(Self { nodes: nodes.clone(), key: key.clone(), token, ttl, state: Mutex::new(state) })
+    }
+
+    /// Whether the owner has left, or its lease has lapsed.
+    pub(super) fn has_ended(&self, now: Instant) -> bool {
+        self.state.lock().ends.is_none_or(|ends| ends < now)
     }
 
     /// Notes a node's answer to the acquire, or to a heal.
@@ -219,7 +197,7 @@ mod tests {
         let store = MemoryStore::new();
         let nodes = Nodes::from([Arc::new(Node::new(String::new(), Box::new(store.clone())))]);
         let (key, token) = (Key::stored("", "order:42"), OwnerToken::random());
-        (store, Owners::new(&nodes).enter(&key, token, TTL, Instant::now()))
+        (store, Owner::new(&nodes, &key, token, TTL, At::Asked, Instant::now()))
     }
 
     async fn has_key(store: &MemoryStore, owner: &Owner) -> bool {

@@ -16,10 +16,7 @@ use crate::{
     error::{StoreError, StoreErrorKind},
     key::Key,
     seam,
-    store::{
-        contract::{Store, StoreFuture},
-        retry::Resending,
-    },
+    store::{Store, StoreFuture, retry::Resending},
 };
 
 /// A command for a key, which the nodes are answering.
@@ -58,8 +55,13 @@ where
     T: Vote + Send + 'static,
     C: Fn(&dyn Store, &Key) -> StoreFuture<T> + Clone + Send + Sync + 'static,
 {
+    /// Sends a command to all nodes.
+    pub(super) fn start(nodes: &Nodes, key: &Key, command: C) -> Self {
+        Self::complete(nodes, key, Tally::new(nodes.len()), command)
+    }
+
     /// Sends a command to all nodes whose answers are not known already. A node that is down fails at once.
-    pub(super) fn start(nodes: &Nodes, key: &Key, mut tally: Tally<T>, command: C) -> Self {
+    pub(super) fn complete(nodes: &Nodes, key: &Key, mut tally: Tally<T>, command: C) -> Self {
         let mut pending = Vec::with_capacity(nodes.len());
         for (at, node) in nodes.iter().enumerate() {
             if tally.answers[at].is_some() {

@@ -35,23 +35,20 @@ impl Splits {
     /// Notes an attempt that took this long, got no majority, and has found no owner with one.
     pub(super) fn note_split(&self, key: &Key, took: Duration) {
         let now = Instant::now();
-        self.0.change(key, now, |split| {
-            let attempts = (split.map_or(0, |split| split.attempts) + 1).min(MOST_DOUBLINGS);
-            let pause = (took * (1 << attempts)).min(LONGEST_PAUSE).mul_f64(seam::fraction());
-            Some((Split { attempts, noted_at: now, until: now + pause }, now + REMEMBERED_FOR))
-        });
+        let attempts = (self.get(key).map_or(0, |split| split.attempts) + 1).min(MOST_DOUBLINGS);
+        let pause = (took * (1 << attempts)).min(LONGEST_PAUSE).mul_f64(seam::fraction());
+        self.0.note(key, Split { attempts, noted_at: now, until: now + pause }, now, now + REMEMBERED_FOR);
     }
 
     /// Notes an attempt that has found another owner with a majority.
     pub(super) fn note_holder(&self, key: &Key) {
-        if self.get(key).is_none() {
-            return;
+        if let Some(split) = self.get(key) {
+            let now = Instant::now();
+            match split.attempts - 1 {
+                0 => self.0.forget(key),
+                attempts => self.0.note(key, Split { attempts, ..split }, now, now + REMEMBERED_FOR),
+            }
         }
-        let now = Instant::now();
-        self.0.change(key, now, |split| {
-            let fewer = split.filter(|split| split.attempts > 1)?;
-            Some((Split { attempts: fewer.attempts - 1, ..fewer }, now + REMEMBERED_FOR))
-        });
     }
 
     /// Notes an attempt that was granted the key.
