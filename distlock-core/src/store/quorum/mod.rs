@@ -282,7 +282,6 @@ impl Quorum {
         // Leases that are left to lapse are not released.
         self.owners.lock().insert(token, Arc::clone(&owner), |other| other.has_ended(sent));
         round.decide(LEAST_PATIENCE).await;
-        let took = round.sent.elapsed();
         let tally = {
             let owner = Arc::clone(&owner);
             round.finish(move |node, answer| owner.note_acquired(node, answer))
@@ -298,6 +297,7 @@ impl Quorum {
             self.splits.note_grant(key);
             return Ok(granted);
         }
+        let took = sent.elapsed();
         // An attempt that failed must not keep the nodes that it got from others.
         let _ = self.release(key, token, LEAST_PATIENCE).await;
         granted.map(|_| self.refused(key, &tally, took))
@@ -334,10 +334,10 @@ impl Quorum {
             Acquired::Granted { fence, .. } => *fence,
             Acquired::Busy { .. } => None,
         };
-        let fences: Vec<_> = tally.votes().filter_map(fence_of).collect();
-        let Some(&highest) = fences.iter().max() else { return Ok(None) };
+        let fences = || tally.votes().filter_map(fence_of);
+        let Some(highest) = fences().max() else { return Ok(None) };
         self.highest_fence.fetch_max(highest.value(), Ordering::Relaxed);
-        let exact = fences.iter().filter(|fence| **fence == highest).count();
+        let exact = fences().filter(|fence| *fence == highest).count();
         let is_agreed = exact >= majority(self.nodes.len())
             || self.raise_fence(key, owner.token, highest, LEAST_PATIENCE).await?;
         owner.note_fence(highest);

@@ -7,7 +7,7 @@ use std::{
 };
 
 use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, watch},
+    sync::watch,
     task::JoinHandle,
     time::{Instant, sleep, timeout},
 };
@@ -42,14 +42,17 @@ const PATIENCE_WITH_OTHER_RUNTIMES: Duration = Duration::from_millis(100);
 /// everywhere.
 pub(super) type Nodes = Arc<[Arc<Node>]>;
 
+/// Counts commands: each has a clone until it is answered.
+pub(super) type Unanswered = Arc<()>;
+
 /// One of a quorum's nodes.
 pub(super) struct Node {
     /// The name in messages.
     pub(super) name: String,
     pub(super) store: Box<dyn Store>,
-    /// Each command has a permit of its runtime until it is answered. A runtime that stands still reads no
+    /// Each runtime counts its own commands. A runtime that stands still reads no
     /// answers, which must not look to others as if the node did not give any.
-    unanswered: Arc<PerRuntime<Arc<Semaphore>>>,
+    unanswered: Arc<PerRuntime<Unanswered>>,
     /// The latest command for each key that a call has left to the background.
     late: Mutex<Swept<Key, Late>>,
     /// The latest outage.
@@ -63,6 +66,12 @@ struct Late {
     since: Instant,
     /// Closed when the answer is there, or the runtime has ended.
     answered: watch::Receiver<()>,
+}
+
+impl Late {
+    fn is_answered(&self) -> bool {
+        self.answered.has_changed().is_err()
+    }
 }
 
 /// A node does not answer. That lasts until its probe ends, be it with an answer or with its runtime.
@@ -93,14 +102,16 @@ impl Node {
             .with_source(outage.error.clone()))
     }
 
-    /// Lets a command be sent, which keeps the permit until it is answered.
-    pub(super) fn admit(self: &Arc<Self>) -> Result<OwnedSemaphorePermit, StoreError> {
+    /// Lets a command be sent, which keeps the count until it is answered.
+    pub(super) fn admit(self: &Arc<Self>) -> Result<Unanswered, StoreError> {
         self.check()?;
-        let unanswered = self.unanswered.get_or_make(|| Ok(Arc::new(Semaphore::new(MOST_UNANSWERED))))?;
-        unanswered.try_acquire_owned().map_err(|_| {
+        let unanswered = self.unanswered.get_or_make(|| Ok(Arc::default()))?;
+        // The runtime has a clone, too.
+        if Arc::strong_count(&unanswered) - 1 > MOST_UNANSWERED {
             let detail = format!("it has not answered {MOST_UNANSWERED} commands yet");
-            StoreError::new(StoreErrorKind::Unavailable, detail)
-        })
+            return Err(StoreError::new(StoreErrorKind::Unavailable, detail));
+        }
+        Ok(unanswered)
     }
 
     /// Marks the node as down if the error means that it does not answer.
@@ -127,10 +138,11 @@ impl Node {
         key: &Key,
         command: impl FnOnce(&dyn Store, &Key) -> StoreFuture<T> + Send + 'static,
     ) -> StoreFuture<T> {
-        let (late, runtime) = (self.late.lock().values.get(key).cloned(), RuntimeId::current().ok());
-        let late = late.filter(|late| late.runtime != runtime || !self.store.keeps_order());
+        let late = self.late.lock().values.get(key).filter(|late| !late.is_answered()).cloned();
+        let is_own = |late: &Late| late.runtime == RuntimeId::current().ok();
+        let late = late.filter(|late| !is_own(late) || !self.store.keeps_order());
         let Some(mut late) = late else { return command(&*self.store, key) };
-        let patience = if late.runtime == runtime {
+        let patience = if is_own(&late) {
             Duration::MAX
         } else {
             PATIENCE_WITH_OTHER_RUNTIMES.saturating_sub(late.since.elapsed())
@@ -146,7 +158,7 @@ impl Node {
     pub(super) fn note_late(&self, key: &Key) -> watch::Sender<()> {
         let (answer, answered) = watch::channel(());
         let late = Late { runtime: RuntimeId::current().ok(), since: Instant::now(), answered };
-        self.late.lock().insert(key.clone(), late, |late| late.answered.has_changed().is_err());
+        self.late.lock().insert(key.clone(), late, |late| late.is_answered());
         answer
     }
 }

@@ -4,12 +4,12 @@ use std::{future::poll_fn, mem, task::Poll, time::Duration};
 
 use futures_util::FutureExt;
 use tokio::{
-    sync::{OwnedSemaphorePermit, watch},
+    sync::watch,
     time::{Instant, timeout, timeout_at},
 };
 
 use super::{
-    node::Nodes,
+    node::{Nodes, Unanswered},
     tally::{Tally, Verdict, Vote},
 };
 use crate::{
@@ -36,7 +36,7 @@ pub(super) struct Round<T, C> {
 struct Pending<T> {
     node: usize,
     answer: Resending<T>,
-    _unanswered: OwnedSemaphorePermit,
+    _unanswered: Unanswered,
     /// For an answer that is left to the background. Its drop lets the commands go on that wait for that.
     late: Option<watch::Sender<()>>,
 }
@@ -84,9 +84,11 @@ where
     /// `least_patience` at the least. Otherwise a minority that hangs would hold up every contender of a key
     /// for which the other nodes are divided.
     pub(super) async fn decide(&mut self, least_patience: Duration) {
-        self.hear(|tally| tally.is_decided() || tally.verdict() != Verdict::Failed).await;
-        let patience = (self.sent.elapsed() * PATIENCE_FACTOR).max(least_patience);
-        let _ = timeout(patience, self.hear(Tally::is_decided)).await;
+        self.hear(|tally| tally.verdict() != Verdict::Failed || tally.is_decided()).await;
+        if !self.tally.is_decided() {
+            let patience = (self.sent.elapsed() * PATIENCE_FACTOR).max(least_patience);
+            let _ = timeout(patience, self.hear(Tally::is_decided)).await;
+        }
     }
 
     /// Adds answers to the tally until they are enough, or all.

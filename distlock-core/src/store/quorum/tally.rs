@@ -74,7 +74,7 @@ impl<T: Vote> Tally<T> {
 
     /// How many nodes have rejected.
     pub(super) fn rejected(&self) -> usize {
-        self.votes().count() - self.accepted()
+        self.votes().filter(|vote| !vote.accepts()).count()
     }
 
     /// What the answers amount to so far.
