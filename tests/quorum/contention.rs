@@ -165,3 +165,18 @@ async fn many_processes_far_from_the_nodes_all_get_the_key() {
     let served = calls.join_all().await.into_iter().filter(|is_served| *is_served).count();
     assert_eq!(served, PROCESSES);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_waiter_that_leaves_divided_nodes_to_others_is_told_what_is_left_of_their_leases() {
+    let (key, ttl) = (Key::new("lock", "k").unwrap(), Duration::from_secs(600));
+    let stores: [MemoryStore; 3] = std::array::from_fn(|_| MemoryStore::new());
+    for store in &stores {
+        store.acquire(&key, &OwnerToken::random(), ttl, false).await.unwrap();
+    }
+    let locks = LockManager::quorum(stores.map(|store| Far(store, Duration::from_millis(10)))).unwrap();
+    // Chance decides whether a wait ends in a pause.
+    for _ in 0..50 {
+        let busy = locks.lock("k").wait(Duration::from_millis(200)).acquire().await.unwrap_err();
+        assert!(matches!(busy, LockError::Busy { remaining: Some(left), .. } if left > ttl / 2), "{busy}");
+    }
+}

@@ -183,8 +183,8 @@ impl Store for QuorumStore {
     ) -> StoreFuture<Acquired> {
         let (quorum, key, owner) = (Arc::clone(&self.quorum), key.clone(), *owner);
         Box::pin(async move {
-            if quorum.splits.leaves_to_others(&key, enqueue.waiting_since) {
-                return Ok(Acquired::busy(None));
+            if let Some(refusal) = quorum.splits.refusal(&key, enqueue.waiting_since) {
+                return Ok(refusal);
             }
             quorum.acquire(&key, owner, ttl, fenced).await
         })
@@ -311,12 +311,13 @@ impl Quorum {
             Some(holder.with_remaining(*remaining))
         };
         let holders: Vec<_> = tally.votes().filter_map(holder_of).collect();
-        let refused = Acquired::busy(majority_free_in(self.nodes.len(), &holders));
+        let free_in = majority_free_in(self.nodes.len(), &holders);
+        let refused = Acquired::busy(free_in);
         if let Some(holder) = majority_holder(self.nodes.len(), &holders) {
             self.splits.note_holder(key);
             return refused.held_by(holder.clone());
         }
-        self.splits.note_split(key, took);
+        self.splits.note_split(key, took, free_in);
         refused
     }
 

@@ -8,8 +8,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::super::notes::Notes;
-use crate::{key::Key, seam};
+use crate::{
+    key::Key,
+    seam,
+    store::{Acquired, notes::Notes},
+};
 
 /// The keys whose nodes were divided by this process's latest attempts.
 #[derive(Default)]
@@ -24,6 +27,8 @@ struct Split {
     noted_at: Instant,
     /// When a waiter may ask again that has waited since before then.
     until: Instant,
+    /// For how long after that attempt the waiter cannot have the key; `None` if a lease has no expiry.
+    busy_for: Option<Duration>,
 }
 
 const MOST_DOUBLINGS: u32 = 7;
@@ -32,12 +37,19 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(500);
 const REMEMBERED_FOR: Duration = Duration::from_secs(5);
 
 impl Splits {
-    /// Notes an attempt that took this long, got no majority, and has found no owner with one.
-    pub(super) fn note_split(&self, key: &Key, took: Duration) {
+    /// Notes an attempt that took this long, got no majority, and has found no owner with one. By the nodes'
+    /// answers, a majority is `free_in` this time.
+    pub(super) fn note_split(&self, key: &Key, took: Duration, free_in: Option<Duration>) {
         let now = Instant::now();
         let attempts = (self.get(key).map_or(0, |split| split.attempts) + 1).min(MOST_DOUBLINGS);
         let pause = (took * (1 << attempts)).min(LONGEST_PAUSE).mul_f64(seam::fraction());
-        self.0.note(key, Split { attempts, noted_at: now, until: now + pause }, now, now + REMEMBERED_FOR);
+        let busy_for = free_in.map(|free_in| free_in.max(pause));
+        self.0.note(
+            key,
+            Split { attempts, noted_at: now, until: now + pause, busy_for },
+            now,
+            now + REMEMBERED_FOR,
+        );
     }
 
     /// Notes an attempt that has found another owner with a majority.
@@ -56,10 +68,11 @@ impl Splits {
         self.0.forget(key);
     }
 
-    /// Whether a waiter leaves the key to others for now. One that has come later asks at once.
-    pub(super) fn leaves_to_others(&self, key: &Key, waiting_since: Instant) -> bool {
-        let is_left = |split: Split| split.noted_at >= waiting_since && split.until > Instant::now();
-        self.get(key).is_some_and(is_left)
+    /// The answer for a waiter that leaves the key to others for now. One that has come later asks at once.
+    pub(super) fn refusal(&self, key: &Key, waiting_since: Instant) -> Option<Acquired> {
+        let Split { noted_at, until, busy_for, .. } = self.get(key)?;
+        let rest = busy_for.map(|time| time.saturating_sub(noted_at.elapsed()));
+        (noted_at >= waiting_since && until > Instant::now()).then(|| Acquired::busy(rest))
     }
 
     fn get(&self, key: &Key) -> Option<Split> {
@@ -79,17 +92,17 @@ mod tests {
         let (splits, since) = (Splits::default(), Instant::now());
         let mut longest = Duration::ZERO;
         for attempts in 1..=10 {
-            splits.note_split(&key, took);
+            splits.note_split(&key, took, None);
             let pause = splits.get(&key).unwrap().until - Instant::now();
             assert!(pause <= took * (1 << attempts.min(MOST_DOUBLINGS)), "{attempts}: {pause:?}");
             longest = longest.max(pause);
         }
         assert!(longest > took * 4, "{longest:?}");
         advance(LONGEST_PAUSE).await;
-        assert!(!splits.leaves_to_others(&key, since));
-        splits.note_split(&key, Duration::from_secs(60));
+        assert!(splits.refusal(&key, since).is_none());
+        splits.note_split(&key, Duration::from_secs(60), None);
         splits.note_holder(&key);
         splits.note_grant(&key);
-        assert!(!splits.leaves_to_others(&key, since) && splits.get(&key).is_none());
+        assert!(splits.refusal(&key, since).is_none() && splits.get(&key).is_none());
     }
 }
