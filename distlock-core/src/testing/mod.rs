@@ -3,12 +3,14 @@
 
 use std::{fmt, panic::Location, time::Duration};
 
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
 
 use crate::{
     error::{LostReason, StoreErrorKind},
+    holder::{Holder, HolderKind},
     key::Key,
     manager::LockManager,
+    store::Store,
 };
 
 pub mod errors;
@@ -145,8 +147,7 @@ impl TestLocks {
     /// [`assert_released`](Self::assert_released).
     #[must_use]
     pub fn held(&self) -> Vec<String> {
-        let mut keys: Vec<_> =
-            self.store.held_keys().into_iter().map(|(key, _)| key.name().to_owned()).collect();
+        let mut keys: Vec<_> = self.holders().map(|holder| holder.key).collect();
         keys.sort_unstable();
         keys
     }
@@ -163,16 +164,26 @@ impl TestLocks {
     pub fn assert_released(&self, key: &str) -> impl Future<Output = ()> + Send + use<> {
         let (locks, key, caller) = (self.clone(), self.key(key), Location::caller());
         async move {
-            if timeout(PATIENCE, locks.store.released(&key)).await.is_err()
-                && let Some(remaining) = locks.store.remaining(&key)
-            {
-                let holder = locks.holder(&key);
-                panic!(
-                    "{caller}: `{}` is not released: {holder}; its lease has {remaining:?} left",
-                    key.name()
+            let until = Instant::now() + PATIENCE;
+            loop {
+                // It listens first, so that no release is missed.
+                let release = locks.store.memory.wait_for_change(&key);
+                let held = locks.holders().find(|holder| holder.key == key.name());
+                let Some(remaining) = held.and_then(|holder| holder.remaining) else { return };
+                assert!(
+                    Instant::now() < until,
+                    "{caller}: `{}` is not released: {}; its lease has {remaining:?} left",
+                    key.name(),
+                    locks.holder(&key)
                 );
+                let _ = timeout_at(until, release).await;
             }
         }
+    }
+
+    /// The calls that hold a key.
+    fn holders(&self) -> impl Iterator<Item = Holder> {
+        self.store.memory.all_holders().into_iter().filter(|holder| holder.kind != HolderKind::Done)
     }
 
     /// What holds a key that is not released.

@@ -18,7 +18,7 @@ use crate::{
 /// same store.
 #[derive(Clone, Default)]
 pub(super) struct TestStore {
-    memory: MemoryStore,
+    pub(super) memory: MemoryStore,
     faults: Arc<Mutex<Faults>>,
 }
 
@@ -49,22 +49,6 @@ impl TestStore {
 
     pub(super) fn fault(&self, key: &Key) -> Option<FaultKind> {
         self.faults.lock().get(key).map(|(kind, _)| *kind)
-    }
-
-    /// The keys of all leases, in no order, with what is left of them. A key that another owner holds by a
-    /// fault is not among them.
-    pub(super) fn held_keys(&self) -> Vec<(Key, Duration)> {
-        self.memory.held_keys()
-    }
-
-    /// What is left of the key's lease; `None` if no call holds the key.
-    pub(super) fn remaining(&self, key: &Key) -> Option<Duration> {
-        self.held_keys().into_iter().find(|(held, _)| held == key).map(|(_, remaining)| remaining)
-    }
-
-    /// Waits until the key's lease is released.
-    pub(super) async fn released(&self, key: &Key) {
-        self.memory.until_free(key).await;
     }
 
     /// An operation in memory, unless the key has a fault when it is first polled. `busy` is the answer for a
