@@ -228,26 +228,6 @@ impl Visit<'_> {
         true
     }
 
-    fn raise_fence(&mut self, owner: OwnerToken, fence: FencingToken) -> bool {
-        let lease = self.lease_of(owner).filter(|lease| lease.fence <= Some(fence));
-        let Some(lease) = lease else { return false };
-        lease.fence = Some(fence);
-        self.fences.raise(fence);
-        true
-    }
-
-    fn take_again(&mut self, owner: OwnerToken, rest_of_ttl: Duration, fence: Option<FencingToken>) -> bool {
-        let permit = self.key.permit();
-        if let Some(lease) = self.lease(permit) {
-            return lease.owner == owner;
-        }
-        if self.is_broken(owner) {
-            return false;
-        }
-        self.grant(permit, owner, rest_of_ttl, fence);
-        true
-    }
-
     fn done(&self) -> Option<Done> {
         let Finished { by, until, result } = self.entry.done.as_ref()?;
         Some(Done::new(Holder::new(self.key.name(), by), Some(*until - self.now), result.clone()))
@@ -306,7 +286,13 @@ impl Store for MemoryStore {
     }
 
     fn raise_fence(&self, key: &Key, &owner: &OwnerToken, fence: FencingToken) -> StoreFuture<bool> {
-        self.change(key, move |visit| visit.raise_fence(owner, fence))
+        self.change(key, move |visit| {
+            let lease = visit.lease_of(owner).filter(|lease| lease.fence <= Some(fence));
+            let Some(lease) = lease else { return false };
+            lease.fence = Some(fence);
+            visit.fences.raise(fence);
+            true
+        })
     }
 
     fn take_again(
@@ -316,7 +302,17 @@ impl Store for MemoryStore {
         rest_of_ttl: Duration,
         fence: Option<FencingToken>,
     ) -> StoreFuture<bool> {
-        self.change(key, move |visit| visit.take_again(owner, rest_of_ttl, fence))
+        self.change(key, move |visit| {
+            let permit = visit.key.permit();
+            if let Some(lease) = visit.lease(permit) {
+                return lease.owner == owner;
+            }
+            if visit.is_broken(owner) {
+                return false;
+            }
+            visit.grant(permit, owner, rest_of_ttl, fence);
+            true
+        })
     }
 
     fn renew(&self, key: &Key, &owner: &OwnerToken, ttl: Duration) -> StoreFuture<bool> {
