@@ -19,7 +19,7 @@ use crate::{
     keeper::{Keeper, Keepers},
     key::Key,
     lease::Lease,
-    limits::{DEFAULT_NAMESPACE, GrantDelay},
+    limits::GrantDelay,
     shared::{Phase, Shared},
     store::{Diagnosis, Store, settings::Settings},
 };
@@ -76,7 +76,7 @@ impl LockManager {
         let inner = Inner {
             shared: Arc::new(Shared::new(store, settings.label)),
             keepers: Arc::default(),
-            namespace: settings.namespace.as_deref().unwrap_or(DEFAULT_NAMESPACE).to_owned(),
+            namespace: settings.namespace().to_owned(),
             ttl,
             response_timeout: settings.response_timeout,
             grant_delay,

@@ -134,6 +134,11 @@ impl ServerDiagnosis {
         Self { name: name.into(), checks: Vec::new(), rights: Vec::new(), clock: None }
     }
 
+    /// The diagnosis of a server that could not be asked.
+    pub(super) fn broken(name: &str, subject: CheckSubject, finding: String) -> Self {
+        Self { checks: vec![Check::new(subject, CheckState::Broken, finding)], ..Self::new(name) }
+    }
+
     /// The check of this subject, if it was made.
     pub fn check(&self, subject: CheckSubject) -> Option<&Check> {
         self.checks.iter().find(|check| check.subject == subject)
@@ -163,18 +168,16 @@ impl ClockDifference {
 
 impl fmt::Display for Diagnosis {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for server in &self.servers {
-            for check in &server.checks {
-                writeln!(f, "{}: {}: {}", server.name, check.state, check.finding)?;
+        for ServerDiagnosis { name, checks, clock, .. } in &self.servers {
+            for Check { state, finding, .. } in checks {
+                writeln!(f, "{name}: {state}: {finding}")?;
             }
-            if let Some(clock) = server.clock {
-                let (amount, side) =
-                    (clock.ahead_us.unsigned_abs(), if clock.ahead_us < 0 { "behind" } else { "ahead of" });
-                let (amount, error) = (Duration::from_micros(amount), clock.uncertainty);
+            if let Some(ClockDifference { ahead_us, uncertainty }) = *clock {
+                let amount = Duration::from_micros(ahead_us.unsigned_abs());
+                let side = if ahead_us < 0 { "behind" } else { "ahead of" };
                 writeln!(
                     f,
-                    "{}: clock: {amount:.1?} {side} this host's, give or take {error:.1?}",
-                    server.name
+                    "{name}: clock: {amount:.1?} {side} this host's, give or take {uncertainty:.1?}"
                 )?;
             }
         }

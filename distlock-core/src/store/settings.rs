@@ -9,7 +9,8 @@ use super::redis::tls::Tls;
 use crate::{
     error::LockError,
     limits::{
-        DEFAULT_CONNECT_TIMEOUT, DEFAULT_FENCE_LIFETIME, DEFAULT_RESPONSE_TIMEOUT, DEFAULT_RESTART_DELAY,
+        DEFAULT_CONNECT_TIMEOUT, DEFAULT_FENCE_LIFETIME, DEFAULT_NAMESPACE, DEFAULT_RESPONSE_TIMEOUT,
+        DEFAULT_RESTART_DELAY,
     },
     token::Label,
 };
@@ -89,6 +90,11 @@ impl Default for Settings {
 }
 
 impl Settings {
+    /// The namespace of the keys, or a guess.
+    pub(crate) fn namespace(&self) -> &str {
+        self.namespace.as_deref().unwrap_or(DEFAULT_NAMESPACE)
+    }
+
     /// Checks the timeouts.
     ///
     /// # Errors

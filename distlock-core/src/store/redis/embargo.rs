@@ -17,7 +17,6 @@ use super::{
 };
 use crate::{
     error::{StoreError, StoreErrorKind},
-    limits::DEFAULT_NAMESPACE,
     store::settings::Settings,
     sync::Mutex,
 };
@@ -79,7 +78,7 @@ impl LastStart {
         &self,
         info: &str,
         settings: &Settings,
-        connection: &mut (impl ConnectionLike + Send),
+        connection: &mut impl ConnectionLike,
     ) -> Result<Option<GrantsFrom>, StoreError> {
         if let Some(delay) = settings.delay_after_start() {
             let after = "was started a short time ago, perhaps without its data";
@@ -127,18 +126,17 @@ const RECORD_LASTS: Duration = Duration::from_secs(366 * 24 * 60 * 60);
 /// If the server does not tell its replication id, or has no record and does not take one.
 async fn after_failover(
     settings: &Settings,
-    connection: &mut (impl ConnectionLike + Send),
+    connection: &mut impl ConnectionLike,
 ) -> Result<Instant, StoreError> {
-    let info: RedisResult<String> = redis::cmd("INFO").arg("replication").query_async(connection).await;
-    let info = info.map_err(classify)?;
+    let info: String =
+        redis::cmd("INFO").arg("replication").query_async(connection).await.map_err(classify)?;
     let Some(id) = field(&info, "master_replid").filter(|id| !id.is_empty()) else {
         let detail =
             "the server does not tell its replication id, on which the `failover_delay` rests (INFO)";
         return Err(StoreError::new(StoreErrorKind::Unfit, detail));
     };
     let now = Instant::now();
-    let namespace = settings.namespace.as_deref().unwrap_or(DEFAULT_NAMESPACE);
-    let record = keys::channel(namespace, format_args!("r{id}"));
+    let record = keys::channel(settings.namespace(), format_args!("r{id}"));
     let (time, met) = met(connection, &record).await.map_err(classify)?;
     let met = met.parse().map_err(|_| nonsense("the record of a failover is not a time"))?;
     // A clock that was stepped back makes the delay longer, and never longer than from now on.
@@ -147,7 +145,7 @@ async fn after_failover(
 }
 
 /// The server's time, and when this server was first met as the primary, in ms.
-async fn met(connection: &mut (impl ConnectionLike + Send), record: &str) -> RedisResult<(u64, String)> {
+async fn met(connection: &mut impl ConnectionLike, record: &str) -> RedisResult<(u64, String)> {
     let (seconds, micros): (u64, u64) = redis::cmd("TIME").query_async(connection).await?;
     let time = seconds * 1000 + micros / 1000;
     let lasts = millis(RECORD_LASTS);

@@ -1,54 +1,74 @@
-//! What a server's answers mean for locks.
+//! What a server's answers mean for locks: first its set-up, then its access rules.
+
+use std::collections::HashMap;
 
 use super::{
     super::{
-        errors::{NODE_OF_A_CLUSTER, NOT_A_CLUSTER},
+        errors::{Denial, NODE_OF_A_CLUSTER, NOT_A_CLUSTER},
         redirect::Redirect,
     },
-    questions::{Answers, Question},
-    server::Server,
+    questions::{Answers, Question, commands_in_scripts},
 };
-use crate::{
-    error::StoreError,
-    store::diagnosis::{CheckState, CheckSubject},
-};
+use crate::store::{Check, CheckState, CheckSubject, Right, ServerDiagnosis, settings::Settings};
 
 /// The oldest versions that locks are tested on.
 const OLDEST_REDIS: (u32, u32) = (6, 2);
 const OLDEST_VALKEY: (u32, u32) = (7, 2);
 
-/// The state of a check, and a sentence about it.
-pub(super) type Finding = (CheckState, String);
+/// All checks of a server. Those that make locks impossible come first.
+pub(super) fn diagnosis(answers: &Answers) -> ServerDiagnosis {
+    let checks = [
+        (CheckSubject::Kind, kind(answers)),
+        (CheckSubject::Version, version(answers)),
+        (CheckSubject::Role, role(answers)),
+        (CheckSubject::Commands, commands(answers)),
+        (CheckSubject::Keys, keys(answers)),
+        (CheckSubject::Fencing, fencing(answers)),
+        (CheckSubject::Waiters, waiters(answers)),
+        (CheckSubject::Eviction, eviction(answers)),
+        (CheckSubject::Persistence, persistence(answers)),
+        (CheckSubject::Replication, replication(answers)),
+    ];
+    ServerDiagnosis {
+        name: answers.server.address.clone(),
+        checks: checks.map(|(subject, (state, finding))| Check { subject, state, finding }).into(),
+        rights: rights(answers),
+        clock: answers.clock,
+    }
+}
 
-pub(super) fn ok(finding: impl Into<String>) -> Finding {
+/// The state of a check, and a sentence about it.
+type Finding = (CheckState, String);
+
+fn ok(finding: impl Into<String>) -> Finding {
     (CheckState::Ok, finding.into())
 }
 
-pub(super) fn unknown(finding: impl Into<String>) -> Finding {
+fn unknown(finding: impl Into<String>) -> Finding {
     (CheckState::Unknown, finding.into())
 }
 
-pub(super) fn weak(finding: impl Into<String>) -> Finding {
+fn weak(finding: impl Into<String>) -> Finding {
     (CheckState::Weak, finding.into())
 }
 
-pub(super) fn broken(finding: impl Into<String>) -> Finding {
+fn broken(finding: impl Into<String>) -> Finding {
     (CheckState::Broken, finding.into())
 }
 
-pub(super) fn kind(server: &Server, answers: &Answers) -> Finding {
+fn kind(answers: &Answers) -> Finding {
     let error = answers.error(Question::Get);
     let is_moved = matches!(error.as_ref().and_then(Redirect::behind), Some(Redirect::Moved { .. }));
     match answers.mode() {
         mode if is_moved || mode == Some("cluster") => {
-            if server.is_cluster_node() || server.is_callers_own && !is_moved {
+            if answers.server.is_cluster_node() || answers.server.is_callers_own && !is_moved {
                 ok("the server belongs to a cluster")
             } else {
                 broken(NODE_OF_A_CLUSTER)
             }
         }
         Some("sentinel") => broken(SENTINEL),
-        Some(_) if server.is_cluster_node() => broken(NOT_A_CLUSTER),
+        Some(_) if answers.server.is_cluster_node() => broken(NOT_A_CLUSTER),
         Some(_) => ok("the server stands alone"),
         None => unknown("the server does not say whether it is a node of a cluster (INFO)"),
     }
@@ -57,38 +77,7 @@ pub(super) fn kind(server: &Server, answers: &Answers) -> Finding {
 const SENTINEL: &str = "the server is a Sentinel, which keeps no keys; write `redis-sentinel://` with all sentinels and the name of \
                         the service, or name the primary that it watches, with the primary's port";
 
-/// What INFO shows of servers that speak Redis's protocol and keep fewer of its promises: what a line of it
-/// begins with, the check that this concerns, and what is weak.
-///
-/// `MemoryDB` Multi-Region grants on each side, too, and documents no word for that in INFO.
-const WEAK_SERVERS: [(&str, CheckSubject, &str); 3] = [
-    // microsoft/garnet, libs/server/Metrics/Info/GarnetInfoMetrics.cs. The setting is in
-    // libs/host/defaults.conf.
-    (
-        "garnet_version:",
-        CheckSubject::Version,
-        "the server is Garnet, where other commands run in the middle of a script, which lets a second holder in; set \
-         `LuaTransactionMode` to true",
-    ),
-    // Snapchat/KeyDB, src/server.cpp, genRedisInfoString.
-    ("role:active-replica", CheckSubject::Replication, ACTIVE_ACTIVE),
-    // redis/docs, content/operate/rs/databases/active-active/develop/develop-for-aa.md, `INFO`.
-    ("crdt_", CheckSubject::Replication, ACTIVE_ACTIVE),
-];
-
-const ACTIVE_ACTIVE: &str = "the server is one of several that accept writes and replicate each other, and each of them \
-                             grants a key to a holder of its own; let all programs lock on the same one, or on a \
-                             server without replication of this kind";
-
-fn weak_server(subject: CheckSubject, answers: &Answers) -> Option<Finding> {
-    let info = answers.info()?;
-    let shows = |word| info.lines().any(|text| text.starts_with(word));
-    let (.., finding) =
-        WEAK_SERVERS.into_iter().find(|(word, other, _)| *other == subject && shows(*word))?;
-    Some(weak(finding))
-}
-
-pub(super) fn version(answers: &Answers) -> Finding {
+fn version(answers: &Answers) -> Finding {
     let is_valkey = answers.field("valkey_version").is_some();
     let (name, field, oldest) = if is_valkey {
         ("Valkey", "valkey_version", OLDEST_VALKEY)
@@ -103,8 +92,13 @@ pub(super) fn version(answers: &Answers) -> Finding {
             "the server is {name} {number}, and locks need Redis 6.2 or Valkey 7.2 at the least; update the \
                  server"
         )),
-        Some(_) => weak_server(CheckSubject::Version, answers)
-            .unwrap_or_else(|| ok(format!("the server is {name} {number}"))),
+        // microsoft/garnet, libs/server/Metrics/Info/GarnetInfoMetrics.cs. The setting is in
+        // libs/host/defaults.conf.
+        Some(_) if answers.field("garnet_version").is_some() => weak(
+            "the server is Garnet, where other commands run in the middle of a script, which lets a second holder in; \
+             set `LuaTransactionMode` to true",
+        ),
+        Some(_) => ok(format!("the server is {name} {number}")),
         None => unknown(format!("the server's version `{number}` is not known")),
     }
 }
@@ -123,12 +117,7 @@ pub(super) fn role(answers: &Answers) -> Finding {
     }
 }
 
-/// The finding about a server that would take a lock at another time.
-pub(super) fn no_writes(refusal: &StoreError) -> Finding {
-    broken(format!("no lock can be taken at the moment: {refusal}"))
-}
-
-pub(super) fn eviction(answers: &Answers) -> Finding {
+fn eviction(answers: &Answers) -> Finding {
     let Some(policy) = answers.field("maxmemory_policy") else {
         return unknown("the server does not tell its maxmemory-policy (INFO)");
     };
@@ -142,14 +131,15 @@ pub(super) fn eviction(answers: &Answers) -> Finding {
     weak(finding)
 }
 
-pub(super) fn persistence(server: &Server, answers: &Answers) -> Finding {
+fn persistence(answers: &Answers) -> Finding {
     if answers.field("aof_enabled") == Some("1") {
         return ok("leases are kept over a restart (appendonly yes)");
     }
-    if server.has_restart_delay() {
+    if answers.server.has_restart_delay() {
         return ok("after a restart, the restart_delay keeps leases apart");
     }
-    match answers.snapshots() {
+    let config: HashMap<String, String> = answers.read(Question::ConfigOfSnapshots).unwrap_or_default();
+    match config.get("save") {
         Some(snapshots) if snapshots.is_empty() => weak(
             "the server forgets all leases at a restart, which lets a second holder in; set `appendonly yes`",
         ),
@@ -161,9 +151,10 @@ pub(super) fn persistence(server: &Server, answers: &Answers) -> Finding {
     }
 }
 
-pub(super) fn replication(server: &Server, answers: &Answers) -> Finding {
+fn replication(answers: &Answers) -> Finding {
+    let Settings { failover_delay, replicas: wanted, .. } = *answers.server.settings;
     // dragonflydb/dragonfly, src/server/server_family.cc: `master_replid_` is drawn at the start alone.
-    if !server.settings.failover_delay.is_zero() && answers.field("dragonfly_version").is_some() {
+    if !failover_delay.is_zero() && answers.field("dragonfly_version").is_some() {
         return broken(
             "the server is Dragonfly, which keeps its replication id when it becomes the primary again, so that a \
              `failover_delay` would not begin; leave it out, and use fencing tokens",
@@ -172,34 +163,176 @@ pub(super) fn replication(server: &Server, answers: &Answers) -> Finding {
     if answers.forbids(Question::Wait) {
         return broken("the server forbids WAIT, by which `replicas` are waited for; allow it by `+wait`");
     }
-    if let Some(weak) = weak_server(CheckSubject::Replication, answers) {
-        return weak;
+    // Snapchat/KeyDB, src/server.cpp, genRedisInfoString; and redis/docs, `INFO` in
+    // content/operate/rs/databases/active-active/develop/develop-for-aa.md. `MemoryDB` Multi-Region grants on each
+    // side, too, and documents no word for that in INFO.
+    if answers.field("role") == Some("active-replica") || answers.info.contains("\ncrdt_") {
+        return weak(
+            "the server is one of several that accept writes and replicate each other, and each of them \
+             grants a key to a holder of its own; let all programs lock on the same one, or on a \
+             server without replication of this kind",
+        );
     }
     let Some(replicas) = answers.field("connected_slaves") else {
         return unknown("the server does not say whether it has replicas (INFO)");
     };
     // The field is there if `min-replicas-to-write` is above zero.
+    let needs_replicas = answers.field("min_slaves_good_slaves").is_some();
     let has = replicas.parse().unwrap_or(0);
-    if has < server.settings.replicas {
-        let wanted = server.settings.replicas;
+    if has < wanted {
         let finding = format!(
             "the server has {has} of the {wanted} replicas that must have a lease (replicas), so that no lock is granted; \
              add replicas, or set `replicas` to a lower number"
         );
         return weak(finding);
     }
-    if !server.settings.failover_delay.is_zero() && answers.field("min_slaves_good_slaves").is_none() {
+    if !failover_delay.is_zero() && !needs_replicas {
         return weak(
             "the failover_delay does not help against a primary that is cut off and goes on granting beside the one \
              that is promoted; set `min-replicas-to-write 1`, and a failover_delay of the longest ttl and \
              `min-replicas-max-lag`",
         );
     }
-    if has == 0 || answers.field("min_slaves_good_slaves").is_some() {
+    if has == 0 || needs_replicas {
         return ok("the server has no replicas, or stops granting without them");
     }
     weak(
         "the server has replicas, and would go on granting when it is cut off from them, beside one that is \
          promoted; set `min-replicas-to-write 1`",
     )
+}
+
+const LOCKS: CheckSubject = CheckSubject::Commands;
+const FENCING: CheckSubject = CheckSubject::Fencing;
+const WAITERS: CheckSubject = CheckSubject::Waiters;
+
+/// The commands that locks use by themselves: the question that shows whether a client may use one, and what
+/// fails without it.
+const BY_CLIENTS: [(Question, &str, CheckSubject); 7] = [
+    (Question::Set, "SET", LOCKS),
+    (Question::Get, "GET", LOCKS),
+    (Question::Pttl, "PTTL", LOCKS),
+    (Question::Hello, "HELLO", WAITERS),
+    (Question::Tracking, "CLIENT TRACKING", WAITERS),
+    (Question::Caching, "CLIENT CACHING", WAITERS),
+    (Question::Exists, "EXISTS", WAITERS),
+];
+
+/// The commands that locks use, by themselves and in scripts, as far as the server tells. Each has the first
+/// purpose that fails without it.
+fn rights(answers: &Answers) -> Vec<Right> {
+    let asked = BY_CLIENTS.into_iter().filter(|(question, ..)| answers.was_asked(*question));
+    let mut rights: Vec<_> = asked
+        .map(|(question, name, purpose)| Right::new(name, purpose, !answers.forbids(question)))
+        .collect();
+    rights.push(Right::new("EVAL", LOCKS, !answers.refuses_eval()));
+    rights.push(Right::new("EVALSHA", LOCKS, !answers.refuses_script(Question::EvalSha)));
+    for name in answers.denied_to_scripts.iter().flat_map(|_| commands_in_scripts()) {
+        let purpose = match name {
+            "DEL" | "PEXPIRE" => LOCKS,
+            "TIME" => FENCING,
+            _ => WAITERS,
+        };
+        let is_allowed = answers.scripts_may(name);
+        match rights.iter_mut().find(|right| right.command == name) {
+            Some(right) => right.is_allowed &= is_allowed,
+            // A quorum has no wait queues.
+            None if purpose == WAITERS && answers.server.is_quorum_node() => {}
+            None => rights.push(Right::new(name, purpose, is_allowed)),
+        }
+    }
+    if let Some(subscribed) = &answers.subscribed {
+        rights.push(Right::new("SUBSCRIBE", WAITERS, subscribed.is_ok()));
+    }
+    rights
+}
+
+/// The sentence about the commands that this purpose needs and the server forbids; `None` if there are none.
+fn missing(answers: &Answers, purpose: CheckSubject, so_that: &str) -> Option<String> {
+    let is_needed = |right: &Right| match purpose {
+        // Where scripts are refused, the server may have commands of its own for locks.
+        LOCKS if answers.releases_and_renews() => ["SET", "GET", "PTTL"].contains(&&*right.command),
+        // Wait queues need all.
+        WAITERS if !answers.server.is_quorum_node() => true,
+        FENCING => right.purpose == FENCING || right.command.starts_with("EVAL"),
+        _ => right.purpose == purpose,
+    };
+    let forbidden = rights(answers).into_iter().filter(|right| !right.is_allowed && is_needed(right));
+    let names: Vec<_> = forbidden.map(|right| right.command).collect();
+    (!names.is_empty()).then(|| forbids(&names, so_that))
+}
+
+/// What the server forbids, what that means, and which rules allow it.
+fn forbids(commands: &[String], so_that: &str) -> String {
+    let rules: Vec<_> =
+        commands.iter().map(|name| format!("+{}", name.to_lowercase().replace(' ', "|"))).collect();
+    let names = commands.join(" and ");
+    format!("the server forbids {names}, so that {so_that}; allow what is missing by `{}`", rules.join(" "))
+}
+
+fn commands(answers: &Answers) -> Finding {
+    if let Some(finding) = missing(answers, LOCKS, "a lock could not be taken, renewed or given back") {
+        return broken(finding);
+    }
+    if !answers.scripts_may("ZREM") {
+        let so_that = "a lease may look lost where a failover has demoted its server";
+        return weak(forbids(&["ZREM".into()], so_that));
+    }
+    match answers.denied_to_scripts {
+        Some(_) => ok("a lock can be taken, renewed and given back"),
+        None if !answers.runs_scripts() => {
+            ok("the server refuses scripts, and a lock can be taken, renewed and given back without them")
+        }
+        None => unknown("the server does not say which commands scripts may use"),
+    }
+}
+
+fn keys(answers: &Answers) -> Finding {
+    let Some(namespace) = &answers.server.settings.namespace else {
+        return unknown("the namespace is not known here");
+    };
+    let is_denied = |question| answers.denial(question) == Some(Denial::Key);
+    if [Question::Get, Question::Set, Question::Eval].into_iter().any(is_denied) {
+        return unknown(format!(
+            "the access rules do not cover the whole namespace, and may cover single keys; to cover it, allow \
+                 the pattern `~{}`",
+            pattern(namespace)
+        ));
+    }
+    ok("the keys of the namespace may be used")
+}
+
+fn fencing(answers: &Answers) -> Finding {
+    if let Some(finding) = missing(answers, FENCING, "calls with `fenced` are refused") {
+        return weak(finding);
+    }
+    match answers.denied_to_scripts {
+        Some(_) => ok("fencing tokens can be drawn"),
+        None => unknown("the server does not say whether fencing tokens can be drawn"),
+    }
+}
+
+fn waiters(answers: &Answers) -> Finding {
+    let is_quorum_node = answers.server.is_quorum_node();
+    let mut in_scripts = answers.denied_to_scripts.iter().flatten();
+    if !is_quorum_node && in_scripts.any(|(_, denial)| *denial == Denial::Channel) {
+        let pattern = pattern(answers.server.settings.namespace());
+        let finding = format!(
+            "the access rules do not cover the channels of the namespace, so that waiters poll; allow the pattern \
+             `&{pattern}`"
+        );
+        return weak(finding);
+    }
+    if let Some(finding) = missing(answers, WAITERS, "waiters poll") {
+        return weak(finding);
+    }
+    if answers.denied_to_scripts.is_none() && !is_quorum_node {
+        return unknown("the server does not say whether it can have wait queues");
+    }
+    ok("waiters are told of a release")
+}
+
+/// The ACL pattern of a namespace's keys and channels.
+fn pattern(namespace: &str) -> String {
+    if namespace.is_empty() { "*".to_owned() } else { format!("{namespace}:*") }
 }

@@ -4,15 +4,14 @@
 //! taken, by questions that change nothing. A question that the server does not answer leaves a check
 //! unknown, and is never an error.
 //!
-//! - [`server`] is what is known before, and [`questions`] has the questions. [`findings`] says what the
-//!   answers mean, and [`access`] what the access rules allow.
+//! [`questions`] has the questions, and [`findings`] says what the answers mean.
 
 use std::sync::{
     Arc,
     atomic::{AtomicBool, Ordering},
 };
 
-use questions::Question;
+use questions::{Answers, Question};
 use redis::aio::ConnectionLike;
 
 use super::{
@@ -25,16 +24,48 @@ use super::{
 use crate::{
     error::{StoreError, StoreErrorKind},
     events,
-    store::diagnosis::{Check, CheckState, CheckSubject, Right, ServerDiagnosis},
+    store::{
+        CheckState, CheckSubject, ServerDiagnosis,
+        settings::{Role, Settings},
+    },
     sync::Mutex,
 };
 
-mod access;
 mod findings;
 mod questions;
-mod server;
 
-pub(super) use server::Server;
+/// The server that is checked, as this process knows it.
+pub(super) struct Server {
+    /// Host and port, for messages.
+    pub(super) address: String,
+    pub(super) settings: Arc<Settings>,
+    /// Each connection may lead to another server, because sentinels say where it is.
+    pub(super) may_change: bool,
+    /// The connection is the caller's, and may be one to a whole cluster.
+    pub(super) is_callers_own: bool,
+}
+
+impl Server {
+    /// The server, or the cluster, at the end of the caller's own connection.
+    pub(super) fn of_caller(settings: Arc<Settings>) -> Self {
+        Self { address: "own connection".to_owned(), settings, may_change: false, is_callers_own: true }
+    }
+
+    /// Whether the server is one of a cluster's, as far as its user knows.
+    fn is_cluster_node(&self) -> bool {
+        matches!(self.settings.role, Role::ClusterNode { .. })
+    }
+
+    /// Whether the server is one of a quorum's, whose waiters hear of changed keys.
+    fn is_quorum_node(&self) -> bool {
+        self.settings.role == Role::QuorumNode
+    }
+
+    /// Whether a restarted server grants nothing until its old leases are over.
+    fn has_restart_delay(&self) -> bool {
+        self.settings.delay_after_start().is_some()
+    }
+}
 
 /// What each new connection to a server has to pass.
 pub(super) struct Gate {
@@ -65,7 +96,7 @@ impl Gate {
 
     /// The namespace of the keys, or a guess.
     pub(super) fn namespace(&self) -> &str {
-        self.server.namespace()
+        self.server.settings.namespace()
     }
 
     /// Whether nothing is left to ask over a connection that was checked.
@@ -107,15 +138,20 @@ impl Gate {
     }
 
     /// Checks a new connection. Gives back the server's answer to INFO.
-    async fn check(&self, connection: &mut (impl ConnectionLike + Send)) -> Result<String, StoreError> {
+    async fn check(&self, connection: &mut impl ConnectionLike) -> Result<String, StoreError> {
         if self.has_passed.load(Ordering::Relaxed) && !self.server.may_change {
-            return self.check_role(connection).await;
+            // A failover may have put a replica behind the address.
+            let answers = questions::ask(connection, &self.server, &[Question::Info]).await?;
+            return match findings::role(&answers) {
+                (CheckState::Broken, finding) => Err(StoreError::new(StoreErrorKind::ReadOnly, finding)),
+                _ => self.start_told(&answers.info),
+            };
         }
         if self.asks_nothing.load(Ordering::Relaxed) {
             return self.ask_start(connection).await;
         }
         let answers = questions::ask_everything(connection, &self.server).await?;
-        let diagnosis = diagnosis(&self.server, &answers);
+        let diagnosis = findings::diagnosis(&answers);
         *self.latest.lock() = Some(diagnosis.clone());
         if let Some(broken) = diagnosis.checks.iter().find(|check| check.state == CheckState::Broken) {
             // A failover may be under way, and the address may be another server's soon.
@@ -137,7 +173,7 @@ impl Gate {
         self.note_rights(&answers);
         let (has_delifeq, has_delex) = answers.deletes();
         self.abilities.note_deletes(has_delifeq, has_delex);
-        let info = self.start_told(answers.info())?;
+        let info = self.start_told(&answers.info)?;
         if !self.has_passed.swap(true, Ordering::Relaxed) {
             for check in diagnosis.checks.iter().filter(|check| check.state == CheckState::Weak) {
                 events::server_weak(&self.server.address, &check.finding);
@@ -154,7 +190,7 @@ impl Gate {
         let info = redis::cmd("INFO").arg("server").query_async::<String>(connection).await;
         match info.map_err(classify) {
             Err(error) if error.kind() == StoreErrorKind::Refused => Err(unknown_start()),
-            info => self.start_told(Some(&info?)),
+            info => self.start_told(&info?),
         }
     }
 
@@ -162,8 +198,7 @@ impl Gate {
     ///
     /// # Errors
     /// If a restart of the server could not be noticed, and would have to be.
-    fn start_told(&self, info: Option<&str>) -> Result<String, StoreError> {
-        let info = info.unwrap_or_default();
+    fn start_told(&self, info: &str) -> Result<String, StoreError> {
         if self.server.has_restart_delay() && !tells_start(info) {
             return Err(unknown_start());
         }
@@ -179,27 +214,17 @@ impl Gate {
 
     /// Asks again for a missing right of wait queues: the access rules may have changed. Answers whether it
     /// is there now.
-    pub(super) async fn look_for_queues(&self, connection: &mut (impl ConnectionLike + Send)) -> bool {
+    pub(super) async fn look_for_queues(&self, connection: &mut impl ConnectionLike) -> bool {
         if let Ok(answers) = questions::ask(connection, &self.server, &[Question::Eval]).await {
             self.note_rights(&answers);
         }
         self.has_queues()
     }
 
-    fn note_rights(&self, answers: &questions::Answers) {
+    fn note_rights(&self, answers: &Answers) {
         // A quorum has no wait queues.
         let lacks_queues = !self.server.is_quorum_node() && answers.denies_queues();
         self.lacks_queues.store(lacks_queues, Ordering::Relaxed);
-    }
-
-    /// Checks that the server behind a later connection accepts writes: a failover may have put another
-    /// server behind the address.
-    async fn check_role(&self, connection: &mut (impl ConnectionLike + Send)) -> Result<String, StoreError> {
-        let answers = questions::ask(connection, &self.server, &[Question::Info]).await?;
-        match findings::role(&answers) {
-            (CheckState::Broken, finding) => Err(StoreError::new(StoreErrorKind::ReadOnly, finding)),
-            _ => self.start_told(answers.info()),
-        }
     }
 
     /// Called with a new connection after a proxy before the server has closed two at a question. Only makes
@@ -232,22 +257,23 @@ impl Gate {
         connection: &mut (impl ConnectionLike + Send),
         channel: Option<&Channel>,
     ) -> ServerDiagnosis {
-        let answers = match questions::ask_everything(connection, &self.server).await {
+        let mut answers = match questions::ask_everything(connection, &self.server).await {
             Ok(answers) => answers,
             Err(error) => return self.without_connection(&error),
         };
-        let mut diagnosis = diagnosis(&self.server, &answers);
+        if !self.server.is_quorum_node()
+            && let Some(channel) = channel
+        {
+            answers.subscribed = Some(channel.subscribe(connection).await);
+        }
+        let mut diagnosis = findings::diagnosis(&answers);
         // It may pass, so `connect` does not ask for it.
         if let Some(refusal) = answers.error(Question::Set)
             && refusal.kind() == StoreErrorKind::Unavailable
             && let Some(role) = diagnosis.checks.iter_mut().find(|check| check.subject == CheckSubject::Role)
         {
-            (role.state, role.finding) = findings::no_writes(&refusal);
-        }
-        if !self.server.is_quorum_node()
-            && let Some(channel) = channel
-        {
-            add_subscribe(&mut diagnosis, channel.subscribe(connection).await.is_ok());
+            role.state = CheckState::Broken;
+            role.finding = format!("no lock can be taken at the moment: {refusal}");
         }
         diagnosis
     }
@@ -258,21 +284,8 @@ impl Gate {
         latest.filter(|_| error.kind() == StoreErrorKind::Unfit).unwrap_or_else(|| {
             let is_replica = error.kind() == StoreErrorKind::ReadOnly;
             let subject = if is_replica { CheckSubject::Role } else { CheckSubject::Reachable };
-            let mut diagnosis = ServerDiagnosis::new(&self.server.address);
-            diagnosis.checks.push(Check::new(subject, CheckState::Broken, error.to_string()));
-            diagnosis
+            ServerDiagnosis::broken(self.address(), subject, error.to_string())
         })
-    }
-}
-
-/// Adds to a diagnosis whether waiters can be told by messages.
-fn add_subscribe(diagnosis: &mut ServerDiagnosis, is_allowed: bool) {
-    diagnosis.rights.push(Right::new("SUBSCRIBE", CheckSubject::Waiters, is_allowed));
-    let checks = diagnosis.checks.iter_mut();
-    if let Some(waiters) = checks.filter(|_| !is_allowed).find(|check| check.subject == CheckSubject::Waiters)
-        && waiters.state == CheckState::Ok
-    {
-        (waiters.state, waiters.finding) = access::waiters_poll_without(&["SUBSCRIBE"]);
     }
 }
 
@@ -281,28 +294,4 @@ fn unknown_start() -> StoreError {
                   `run_id` nor `uptime_in_seconds` there; allow it by `+info`, or set a `restart_delay` of zero if the \
                   server keeps every lease over a restart";
     StoreError::new(StoreErrorKind::Unfit, detail)
-}
-
-/// All checks of a server. Those that make locks impossible come first.
-fn diagnosis(server: &Server, answers: &questions::Answers) -> ServerDiagnosis {
-    let mut diagnosis = ServerDiagnosis::new(&server.address);
-    diagnosis.clock = answers.clock;
-    diagnosis.rights = access::rights(server, answers);
-    let rights = &diagnosis.rights;
-    let checks = [
-        (CheckSubject::Kind, findings::kind(server, answers)),
-        (CheckSubject::Version, findings::version(answers)),
-        (CheckSubject::Role, findings::role(answers)),
-        (CheckSubject::Commands, access::commands(rights, server, answers)),
-        (CheckSubject::Keys, access::keys(server, answers)),
-        (CheckSubject::Fencing, access::fencing(rights, server, answers)),
-        (CheckSubject::Waiters, access::waiters(rights, server, answers)),
-        (CheckSubject::Eviction, findings::eviction(answers)),
-        (CheckSubject::Persistence, findings::persistence(server, answers)),
-        (CheckSubject::Replication, findings::replication(server, answers)),
-    ];
-    let checks = checks.into_iter();
-    diagnosis.checks =
-        checks.map(|(subject, (state, finding))| Check::new(subject, state, finding)).collect();
-    diagnosis
 }

@@ -1,8 +1,11 @@
 //! The questions to a server, and its answers.
 
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::{
+    collections::HashMap,
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+};
 
-use redis::{Cmd, Pipeline, Value, aio::ConnectionLike};
+use redis::{Cmd, FromRedisValue, Pipeline, Value, aio::ConnectionLike};
 
 use super::{
     super::{
@@ -12,17 +15,17 @@ use super::{
         keys,
         script::Script,
     },
-    server::Server,
+    Server,
 };
 use crate::{
     error::{StoreError, StoreErrorKind},
-    store::diagnosis::ClockDifference,
+    store::{ClockDifference, settings::Role},
 };
 
 const CHECK_LUA: &str = include_str!("../lua/check.lua");
 
 /// What is asked.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Question {
     Info,
     ConfigOfSnapshots,
@@ -52,19 +55,24 @@ pub(super) enum Question {
 }
 
 /// What a server has answered to the questions.
-pub(super) struct Answers {
-    all: Vec<(Question, Value)>,
+pub(super) struct Answers<'a> {
+    pub(super) server: &'a Server,
+    all: HashMap<Question, Value>,
+    /// What INFO says; empty if the server refused it.
+    pub(super) info: String,
     /// The commands that scripts may not use; `None` if that is not known.
     pub(super) denied_to_scripts: Option<Vec<(&'static str, Denial)>>,
     pub(super) clock: Option<ClockDifference>,
+    /// The answer to SUBSCRIBE, which only a diagnosis asks for.
+    pub(super) subscribed: Option<Result<(), StoreError>>,
 }
 
 /// Asks everything, in one round trip. Where scripts cannot release or renew, a second round trip asks for
 /// other ways.
-pub(super) async fn ask_everything(
-    connection: &mut (impl ConnectionLike + Send),
-    server: &Server,
-) -> Result<Answers, StoreError> {
+pub(super) async fn ask_everything<'a>(
+    connection: &mut impl ConnectionLike,
+    server: &'a Server,
+) -> Result<Answers<'a>, StoreError> {
     use Question::{
         Caching, ConfigOfSnapshots, DelEx, DelIfEq, Eval, EvalSha, Exists, Get, Hello, Info, Pttl, Release,
         Set, SetIfEq, Time, Tracking, Wait,
@@ -77,7 +85,7 @@ pub(super) async fn ask_everything(
         all.push(Wait);
     }
     let mut answers = ask(connection, server, &all).await?;
-    if answers.failure().is_none() && !(answers.releases() && answers.renews()) {
+    if answers.failure().is_none() && !answers.releases_and_renews() {
         answers.all.extend(ask(connection, server, &[DelIfEq, DelEx, SetIfEq]).await?.all);
     }
     Ok(answers)
@@ -87,7 +95,7 @@ pub(super) async fn ask_everything(
 /// slots: a node may have some of them itself.
 ///
 /// A connection to the whole of a cluster sends them to their nodes, or refuses them as it stands.
-pub(super) async fn is_moved(connection: &mut (impl ConnectionLike + Send)) -> Result<bool, StoreError> {
+pub(super) async fn is_moved(connection: &mut impl ConnectionLike) -> Result<bool, StoreError> {
     let mut all = Pipeline::with_capacity(8);
     for number in 0..8 {
         all.cmd("GET").arg(keys::channel(&number.to_string(), "check"));
@@ -100,11 +108,11 @@ pub(super) async fn is_moved(connection: &mut (impl ConnectionLike + Send)) -> R
 }
 
 /// Asks these questions in one round trip, and names the connection.
-pub(super) async fn ask(
-    connection: &mut (impl ConnectionLike + Send),
-    server: &Server,
+pub(super) async fn ask<'a>(
+    connection: &mut impl ConnectionLike,
+    server: &'a Server,
     questions: &[Question],
-) -> Result<Answers, StoreError> {
+) -> Result<Answers<'a>, StoreError> {
     // A caller's own connection keeps its name.
     let name = (!server.is_callers_own).then_some(Question::SetName);
     let questions = || questions.iter().copied().chain(name);
@@ -115,7 +123,9 @@ pub(super) async fn ask(
     let (sent, started) = (SystemTime::now(), Instant::now());
     let values = connection.req_packed_commands(&pipeline, 0, pipeline.len()).await.map_err(classify)?;
     let all = questions().zip(values).collect();
-    let mut answers = Answers { all, denied_to_scripts: None, clock: None };
+    let mut answers =
+        Answers { server, all, info: String::new(), denied_to_scripts: None, clock: None, subscribed: None };
+    answers.info = answers.read(Question::Info).unwrap_or_default();
     answers.denied_to_scripts = answers.find_denied_to_scripts();
     answers.clock = answers.clock(sent, started.elapsed());
     Ok(answers)
@@ -128,7 +138,12 @@ pub(super) fn commands_in_scripts() -> impl Iterator<Item = &'static str> {
 
 impl Question {
     fn command(self, server: &Server) -> Cmd {
-        let name = &*server.checked_name();
+        // The name of the key and of the channel. It is never that of a lock, because it has a single U+001F.
+        let mut name = keys::channel(server.settings.namespace(), "check");
+        if let Role::ClusterNode { slot } = server.settings.role {
+            name = keys::in_slot(name, slot);
+        }
+        let name = &*name;
         let words: &[&str] = match self {
             Self::Info => &["INFO"],
             Self::ConfigOfSnapshots => &["CONFIG", "GET", "save"],
@@ -154,21 +169,25 @@ impl Question {
             // Of a lock that nobody holds.
             Self::Release => &["EVAL", Script::Release.code(), "1", name, "no owner"],
         };
-        let mut command = redis::cmd(words[0]);
-        command.arg(&words[1..]);
+        let mut command = Cmd::new();
+        command.arg(words);
         command
     }
 }
 
-impl Answers {
-    /// The answer, even if it is an error; `None` if the question was not asked.
-    pub(super) fn answer(&self, question: Question) -> Option<&Value> {
-        self.all.iter().find(|(asked, _)| *asked == question).map(|(_, answer)| answer)
+impl Answers<'_> {
+    pub(super) fn was_asked(&self, question: Question) -> bool {
+        self.all.contains_key(&question)
+    }
+
+    /// The answer; `None` if the question was not asked, was refused, or has an answer of another type.
+    pub(super) fn read<T: FromRedisValue>(&self, question: Question) -> Option<T> {
+        redis::from_redis_value(self.all.get(&question)?.clone().extract_error().ok()?).ok()
     }
 
     /// The error that a question was answered with.
     pub(super) fn error(&self, question: Question) -> Option<StoreError> {
-        match self.answer(question)? {
+        match self.all.get(&question)? {
             Value::ServerError(error) => Some(classify(error.clone().into())),
             _ => None,
         }
@@ -186,30 +205,26 @@ impl Answers {
 
     /// Whether the server does not run the script, although it answers other commands, and for another reason
     /// than the key or the state that it is in.
-    fn refuses_scripts(&self, question: Question) -> bool {
+    pub(super) fn refuses_script(&self, question: Question) -> bool {
         let is_about_script = |error: StoreError| {
             error.kind() == StoreErrorKind::Refused && error.denial() != Some(Denial::Key)
         };
         self.error(question).is_some_and(is_about_script) && self.failure().is_none()
     }
 
-    /// Those of the two commands for scripts that the server refuses whatever the script is. Some servers
-    /// refuse a script because of its text, and take the short one that only gives a lock back.
-    pub(super) fn refused_script_commands(&self) -> impl Iterator<Item = &'static str> {
-        let is_eval_refused = self.refuses_scripts(Question::Eval) && self.refuses_scripts(Question::Release);
-        let refused = [("EVALSHA", self.refuses_scripts(Question::EvalSha)), ("EVAL", is_eval_refused)];
-        refused.into_iter().filter_map(|(name, is_refused)| is_refused.then_some(name))
+    /// Whether the server refuses EVAL whatever the script is. Some servers refuse a script because of its text, and
+    /// take the short one that only gives a lock back.
+    pub(super) fn refuses_eval(&self) -> bool {
+        self.refuses_script(Question::Eval) && self.refuses_script(Question::Release)
     }
 
-    /// Whether a script can use these commands, as far as is known.
-    fn scripts_can(&self, commands: &[&str]) -> bool {
-        self.refused_script_commands().next().is_none() && !self.is_denied_to_scripts(commands)
+    pub(super) fn runs_scripts(&self) -> bool {
+        !self.refuses_eval() && !self.refuses_script(Question::EvalSha)
     }
 
-    /// Whether scripts may not use one of these commands.
-    pub(super) fn is_denied_to_scripts(&self, commands: &[&str]) -> bool {
-        let mut denied = self.denied_to_scripts.iter().flatten();
-        denied.any(|(name, denial)| *denial == Denial::Command && commands.contains(name))
+    /// Whether scripts may use this command, as far as is known.
+    pub(super) fn scripts_may(&self, command: &str) -> bool {
+        self.denied_to_scripts.iter().flatten().all(|denied| *denied != (command, Denial::Command))
     }
 
     /// Whether scripts may not use one of the commands or channels of wait queues.
@@ -217,11 +232,12 @@ impl Answers {
         self.denied_to_scripts.iter().flatten().any(|(_, denial)| *denial != Denial::Key)
     }
 
-    /// Whether a lock can be given back, by a script or by a command of the server's.
-    pub(super) fn releases(&self) -> bool {
-        self.scripts_can(&["GET", "DEL"])
-            || self.has_worked(Question::DelIfEq)
-            || self.has_worked(Question::DelEx)
+    /// Whether a lock can be given back and renewed, each by a script or by a command of the server's.
+    pub(super) fn releases_and_renews(&self) -> bool {
+        let by_script = |command| self.runs_scripts() && self.scripts_may("GET") && self.scripts_may(command);
+        let releases =
+            by_script("DEL") || self.has_worked(Question::DelIfEq) || self.has_worked(Question::DelEx);
+        releases && (by_script("PEXPIRE") || self.has_worked(Question::SetIfEq))
     }
 
     /// Whether the server has `DELIFEQ`, and whether it has `DELEX`: by its version, if they were not asked
@@ -241,24 +257,10 @@ impl Answers {
         Some((parts.next()?.ok()?, parts.next()?.ok()?))
     }
 
-    /// Whether a lease can be renewed, by a script or by a command of the server's.
-    pub(super) fn renews(&self) -> bool {
-        self.scripts_can(&["GET", "PEXPIRE"]) || self.has_worked(Question::SetIfEq)
-    }
-
     /// Whether the server has the command of the question and allows it, for other keys at the least.
     fn has_worked(&self, question: Question) -> bool {
         let is_about_key = |error: StoreError| error.denial() == Some(Denial::Key);
-        self.answer(question).is_some() && self.error(question).is_none_or(is_about_key)
-    }
-
-    /// What INFO says; `None` if the server refused it.
-    pub(super) fn info(&self) -> Option<&str> {
-        match self.answer(Question::Info)? {
-            Value::BulkString(info) => std::str::from_utf8(info).ok(),
-            Value::VerbatimString { text, .. } => Some(text),
-            _ => None,
-        }
+        self.was_asked(question) && self.error(question).is_none_or(is_about_key)
     }
 
     /// Whether the server is `standalone`, of a `cluster`, or a `sentinel`. Valkey has a word of its own for
@@ -269,27 +271,15 @@ impl Answers {
 
     /// A field of INFO.
     pub(super) fn field(&self, name: &str) -> Option<&str> {
-        field(self.info()?, name)
-    }
-
-    /// When the server takes snapshots, in its own words; `None` if it does not tell.
-    pub(super) fn snapshots(&self) -> Option<String> {
-        let answer = self.answer(Question::ConfigOfSnapshots)?;
-        let pairs: Vec<(String, String)> = redis::from_redis_value_ref(answer).ok()?;
-        pairs.into_iter().find_map(|(name, value)| (name == "save").then_some(value))
+        field(&self.info, name)
     }
 
     fn find_denied_to_scripts(&self) -> Option<Vec<(&'static str, Denial)>> {
-        let errors: Vec<String> = match self.answer(Question::Eval)? {
-            answer @ Value::Array(_) => redis::from_redis_value_ref(answer).ok()?,
-            _ => return None,
-        };
-        Some(
-            commands_in_scripts()
-                .zip(errors)
-                .filter_map(|(name, error)| Some((name, Denial::of(&error)?)))
-                .collect(),
-        )
+        let errors: Vec<String> = self.read(Question::Eval)?;
+        let denied =
+            commands_in_scripts().zip(&errors).filter_map(|(name, error)| Some((name, Denial::of(error)?)));
+        // An answer that is no list is read as one text, or none.
+        (errors.len() > 1).then(|| denied.collect())
     }
 
     /// The error of a server that cannot serve at the moment, or serves nobody.
@@ -301,7 +291,7 @@ impl Answers {
 
     /// The server's clock, for which it was asked at `sent`.
     fn clock(&self, sent: SystemTime, round_trip: Duration) -> Option<ClockDifference> {
-        let (seconds, micros): (u64, u64) = redis::from_redis_value_ref(self.answer(Question::Time)?).ok()?;
+        let (seconds, micros): (u64, u64) = self.read(Question::Time)?;
         let theirs = Duration::from_secs(seconds) + Duration::from_micros(micros);
         let ours = sent.duration_since(UNIX_EPOCH).ok()? + round_trip / 2;
         let micros = |time: Duration| i64::try_from(time.as_micros()).ok();
