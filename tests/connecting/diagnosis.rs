@@ -126,6 +126,23 @@ async fn a_diagnosis_leaves_open_what_the_server_does_not_tell() {
 }
 
 #[tokio::test]
+async fn a_diagnosis_tells_a_missing_channel_from_a_forbidden_subscribe() {
+    for (rules, may_subscribe, advice) in [
+        (&["resetchannels"][..], true, "`&lock:*`"),
+        (&["resetchannels", "-publish"], true, "`&lock:*`"),
+        (&["-subscribe"], false, "`+subscribe`"),
+    ] {
+        let server = RedisServer::start();
+        server.command::<()>(&[&["ACL", "SETUSER", "default"], rules].concat()).await;
+        let found = lazy(&server.url()).diagnose().await.servers.remove(0);
+        let subscribe = found.rights.iter().find(|right| right.command == "SUBSCRIBE").unwrap();
+        assert_eq!(subscribe.is_allowed, may_subscribe, "{rules:?}");
+        let waiters = found.check(CheckSubject::Waiters).unwrap();
+        assert!(waiters.state == CheckState::Weak && waiters.finding.contains(advice), "{waiters:?}");
+    }
+}
+
+#[tokio::test]
 async fn a_diagnosis_tells_what_connect_would_refuse() {
     let server = RedisServer::start();
     server.command::<()>(&["ACL", "SETUSER", "default", "-eval", "-get"]).await;

@@ -242,9 +242,18 @@ fn rights(answers: &Answers) -> Vec<Right> {
         }
     }
     if let Some(subscribed) = &answers.subscribed {
-        rights.push(Right::new("SUBSCRIBE", WAITERS, subscribed.is_ok()));
+        // A server looks at the channel only if it allows the command.
+        rights.push(Right::new(
+            "SUBSCRIBE",
+            WAITERS,
+            subscribed.is_ok() || denies_subscribed_channel(answers),
+        ));
     }
     rights
+}
+
+fn denies_subscribed_channel(answers: &Answers) -> bool {
+    matches!(&answers.subscribed, Some(Err(error)) if error.denial() == Some(Denial::Channel))
 }
 
 /// The sentence about the commands that this purpose needs and the server forbids; `None` if there are none.
@@ -315,7 +324,9 @@ fn fencing(answers: &Answers) -> Finding {
 fn waiters(answers: &Answers) -> Finding {
     let is_quorum_node = answers.server.is_quorum_node();
     let mut in_scripts = answers.denied_to_scripts.iter().flatten();
-    if !is_quorum_node && in_scripts.any(|(_, denial)| *denial == Denial::Channel) {
+    if !is_quorum_node && in_scripts.any(|(_, denial)| *denial == Denial::Channel)
+        || denies_subscribed_channel(answers)
+    {
         let pattern = pattern(answers.server.settings.namespace());
         let finding = format!(
             "the access rules do not cover the channels of the namespace, so that waiters poll; allow the pattern \
