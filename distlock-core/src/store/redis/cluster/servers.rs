@@ -3,11 +3,7 @@
 //! The map is asked for anew when a server says that a slot has moved, and when a server cannot be reached.
 //! The tasks of one runtime share one question. Runtimes do not wait for each other's.
 
-use std::{
-    collections::HashSet,
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use tokio::{
     sync::Mutex as AsyncMutex,
@@ -15,16 +11,22 @@ use tokio::{
 };
 
 use super::{
-    super::{RedisStore, connect::endpoint::Endpoint, waiters::Waiters},
+    super::{
+        RedisStore,
+        connect::endpoint::{Endpoint, Place},
+        waiters::Waiters,
+    },
     slots::{Node, SlotMap},
     topology,
 };
-use crate::store::settings::{Role, Settings};
 use crate::{
-    error::{LockError, StoreError, StoreErrorKind},
+    error::{StoreError, StoreErrorKind},
     runtime::PerRuntime,
     seam,
-    store::diagnosis::{Check, CheckState, CheckSubject, ServerDiagnosis},
+    store::{
+        CheckSubject, ServerDiagnosis,
+        settings::{Role, Settings},
+    },
     sync::Mutex,
 };
 
@@ -54,7 +56,7 @@ struct Question {
 
 impl Servers {
     pub(super) fn new(seeds: Vec<Endpoint>, settings: Settings) -> Self {
-        Self { slots: SlotMap::new(), seeds, settings, questions: Arc::default() }
+        Self { slots: SlotMap::default(), seeds, settings, questions: Arc::default() }
     }
 
     /// The waiters at all servers.
@@ -73,23 +75,21 @@ impl Servers {
         let (host, port) = address.rsplit_once(':')?;
         let port = port.parse().ok()?;
         if host == topology::UNKNOWN_HOST {
-            let is_answered = |node: &Node| (&node.host, node.port) == (&answered.host, answered.port);
-            let mut others = self.slots.filter(|node| node.port == port && !is_answered(node));
+            let mut others = self.slots.nodes();
+            others.retain(|node| node.place.1 == port && node.place != answered.place);
             return others.pop().filter(|_| others.is_empty());
         }
-        let host = if host.is_empty() { &answered.host } else { host };
-        if let Some(known) = self.slots.find(|node| node.host == *host && node.port == port) {
-            return Some(known);
-        }
-        // Kept until the next map: a server that gets its first slot is named for each of the slot's keys.
-        Some(self.slots.add(self.make_node(host, port, slot).ok()?))
+        let host = if host.is_empty() { &answered.place.0 } else { host };
+        let place = (host.to_owned(), port);
+        self.slots.find_or_add(&place, || self.make_node(&place, slot))
     }
 
-    fn make_node(&self, host: &str, port: u16, slot: u16) -> Result<Arc<Node>, LockError> {
-        let endpoint = self.seeds[0].of_node(host, port);
+    /// Only settings can be refused, and those were checked with the cluster.
+    fn make_node(&self, place: &Place, slot: u16) -> Option<Arc<Node>> {
+        let endpoint = self.seeds[0].of_node(place);
         let settings = self.settings.of(Role::ClusterNode { slot });
-        let store = RedisStore::with_waiters(endpoint, settings, Arc::clone(self.waiters()))?;
-        Ok(Arc::new(Node { store, host: host.to_owned(), port }))
+        let store = RedisStore::with_waiters(endpoint, settings, Arc::clone(self.waiters())).ok()?;
+        Some(Arc::new(Node { store, place: place.clone() }))
     }
 
     /// Asks for the map, unless the answer to another task's question comes first or came just now. A server
@@ -104,10 +104,7 @@ impl Servers {
                 return Ok(());
             }
             let ranges = topology::ask_one_of(self.candidates(suspect), &self.settings).await?;
-            let make = |host: &str, port, slot| self.make_node(host, port, slot);
-            self.slots
-                .replace(&ranges, make)
-                .map_err(|error| StoreError::new(StoreErrorKind::Unavailable, error.to_string()))?;
+            self.slots.replace(ranges, |place, slot| self.make_node(place, slot));
             *answered = Some(Instant::now());
             Ok(())
         });
@@ -116,25 +113,22 @@ impl Servers {
 
     /// The servers that may tell the map: in random order the known ones, then those that the caller named.
     fn candidates(&self, suspect: Option<&Node>) -> Vec<Endpoint> {
-        let mut known = self.slots.servers();
-        let is_suspect =
-            |host: &str, port| suspect.is_some_and(|node| node.host == host && node.port == port);
-        known.sort_by_cached_key(|(host, port)| (is_suspect(host, *port), seam::fraction().to_bits()));
-        let known = known.iter().map(|(host, port)| self.seeds[0].of_node(host, *port));
+        let mut known = Vec::from_iter(self.slots.servers());
+        known.sort_by_cached_key(|place| {
+            (suspect.is_some_and(|node| node.place == *place), seam::fraction().to_bits())
+        });
+        let known = known.iter().map(|place| self.seeds[0].of_node(place));
         known.chain(self.seeds.iter().cloned()).collect()
     }
 
     /// What is known if no server tells the map.
     pub(super) fn without_map(&self, error: &StoreError) -> Vec<ServerDiagnosis> {
-        let unknown = |seed: &Endpoint| {
-            let mut diagnosis = ServerDiagnosis::new(&seed.address);
-            let is_unfit = error.kind() == StoreErrorKind::Unfit;
-            let subject = if is_unfit { CheckSubject::Kind } else { CheckSubject::Reachable };
-            let check = Check::new(subject, CheckState::Broken, error.to_string());
-            diagnosis.checks.push(check);
-            diagnosis
-        };
-        self.seeds.iter().map(unknown).collect()
+        let is_unfit = error.kind() == StoreErrorKind::Unfit;
+        let subject = if is_unfit { CheckSubject::Kind } else { CheckSubject::Reachable };
+        self.seeds
+            .iter()
+            .map(|seed| ServerDiagnosis::broken(&seed.address, subject, error.to_string()))
+            .collect()
     }
 
     fn question(&self) -> Result<Arc<Question>, StoreError> {
@@ -160,20 +154,19 @@ pub(super) fn look_for_failover(servers: &Arc<Servers>, node: &Arc<Node>) {
         return;
     }
     let (servers, node) = (Arc::downgrade(servers), Arc::downgrade(node));
+    let reachable_or_replaced = async move {
+        loop {
+            sleep(LOOK_EVERY.mul_f64(0.5 + seam::fraction())).await;
+            let (Some(servers), Some(node)) = (servers.upgrade(), node.upgrade()) else { return };
+            let _ = servers.refresh(Some(&node)).await;
+            let has_slots = servers.slots.nodes().iter().any(|known| Arc::ptr_eq(known, &node));
+            if !has_slots || node.store.probe().await.is_ok() {
+                return;
+            }
+        }
+    };
     seam::spawn_here(async move {
-        let _ = timeout(LOOK_FOR, until_reachable_or_replaced(servers, node)).await;
+        let _ = timeout(LOOK_FOR, reachable_or_replaced).await;
         question.watched.lock().remove(&address);
     });
-}
-
-async fn until_reachable_or_replaced(servers: Weak<Servers>, node: Weak<Node>) {
-    loop {
-        sleep(LOOK_EVERY.mul_f64(0.5 + seam::fraction())).await;
-        let (Some(servers), Some(node)) = (servers.upgrade(), node.upgrade()) else { return };
-        let _ = servers.refresh(Some(&node)).await;
-        let has_slots = servers.slots.nodes().iter().any(|known| Arc::ptr_eq(known, &node));
-        if !has_slots || node.store.probe().await.is_ok() {
-            return;
-        }
-    }
 }

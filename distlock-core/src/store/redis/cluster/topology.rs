@@ -5,10 +5,10 @@ use std::{collections::HashMap, time::Duration};
 
 use futures_util::future::select_ok;
 use redis::{Value, from_redis_value_ref};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::super::{
-    connect::endpoint::Endpoint,
+    connect::endpoint::{Endpoint, Place},
     errors::{Denial, NOT_A_CLUSTER, while_connecting, words_of},
 };
 use crate::error::{StoreError, StoreErrorKind};
@@ -25,29 +25,22 @@ pub(super) const UNKNOWN_HOST: &str = "?";
 pub(super) struct Range {
     pub(super) first: u16,
     pub(super) last: u16,
-    /// Host and port.
-    pub(super) primary: (String, u16),
-    pub(super) replicas: Vec<(String, u16)>,
+    pub(super) primary: Place,
+    pub(super) replicas: Vec<Place>,
 }
 
-/// Asks the servers, each a little after the one before, until one answers.
+/// Asks the servers, each a little after the one before, until one answers. There is at least one. The caller limits
+/// the time.
 pub(super) async fn ask_one_of(
     servers: Vec<Endpoint>,
     settings: &Settings,
 ) -> Result<Vec<Range>, StoreError> {
-    let mut delay = Duration::ZERO;
-    let asked = servers.into_iter().map(|server| {
-        let wait = delay;
-        delay += NEXT_AFTER;
+    let asked = servers.into_iter().zip(0..).map(|(server, before)| {
         Box::pin(async move {
-            sleep(wait).await;
+            sleep(NEXT_AFTER * before).await;
             slots_from(&server, settings).await.map_err(|error| error.at(&server.address))
         })
     });
-    let asked: Vec<_> = asked.collect();
-    if asked.is_empty() {
-        return Err(StoreError::new(StoreErrorKind::Unreachable, "no servers"));
-    }
     let (ranges, _) = select_ok(asked).await?;
     Ok(ranges)
 }
@@ -56,13 +49,9 @@ async fn slots_from(server: &Endpoint, settings: &Settings) -> Result<Vec<Range>
     let way = server.way(settings);
     let asked = async {
         let mut connection = way.connect().await?;
-        redis::cmd("CLUSTER").arg("SLOTS").query_async::<Value>(&mut connection).await
+        redis::cmd("CLUSTER").arg("SLOTS").query_async::<Vec<Value>>(&mut connection).await
     };
-    let patience = settings.connect_timeout + settings.response_timeout;
-    let Ok(answer) = timeout(patience, asked).await else {
-        return Err(StoreError::timed_out().before_sending());
-    };
-    let answer = answer.map_err(|error| {
+    let answer = asked.await.map_err(|error| {
         let text = words_of(&error);
         if text.contains("cluster support disabled") {
             StoreError::new(StoreErrorKind::Unfit, NOT_A_CLUSTER)
@@ -75,7 +64,7 @@ async fn slots_from(server: &Endpoint, settings: &Settings) -> Result<Vec<Range>
         }
     })?;
     let host = server.host_name();
-    let ranges: Vec<_> = slots(&answer).iter().filter_map(|range| parse(range, &host)).collect();
+    let ranges: Vec<_> = answer.iter().filter_map(|range| parse(range, &host)).collect();
     if ranges.is_empty() {
         let detail = "the server knows of no slots, because its cluster is not set up yet";
         return Err(StoreError::new(StoreErrorKind::Unavailable, detail));
@@ -83,20 +72,13 @@ async fn slots_from(server: &Endpoint, settings: &Settings) -> Result<Vec<Range>
     Ok(ranges)
 }
 
-fn slots(answer: &Value) -> &[Value] {
-    match answer {
-        Value::Array(values) => values,
-        _ => &[],
-    }
-}
-
 /// Reads `first, last, primary, replica..`, where a server is `host, port, id, more`. A host that is not said
 /// is that of the server that answers. Of `?`, which is a name that the cluster does not know, the address is
 /// among `more`.
 fn parse(range: &Value, host_of_answer: &str) -> Option<Range> {
-    let [first, last, primary, replicas @ ..] = slots(range) else { return None };
+    let [first, last, primary, replicas @ ..] = range.as_sequence()? else { return None };
     let server = |server: &Value| {
-        let [host, port, more @ ..] = slots(server) else { return None };
+        let [host, port, more @ ..] = server.as_sequence()? else { return None };
         let mut host: Option<String> = from_redis_value_ref(host).ok()?;
         if host.as_deref() == Some(UNKNOWN_HOST) {
             let mut more: HashMap<String, String> = from_redis_value_ref(more.get(1)?).ok()?;

@@ -8,6 +8,9 @@ use super::{super::client::config_of, Way};
 pub(crate) use crate::store::settings::Login;
 use crate::{error::LockError, store::settings::Settings};
 
+/// The host and port of a server.
+pub(crate) type Place = (String, u16);
+
 /// How a server is reached.
 #[derive(Clone)]
 pub(crate) struct Endpoint {
@@ -47,7 +50,7 @@ impl Endpoint {
     }
 
     /// Another server, which is reached like this one: a node of the same cluster, or what sentinels name.
-    pub(in super::super) fn of_node(&self, host: &str, port: u16) -> Self {
+    pub(in super::super) fn of_node(&self, &(ref host, port): &Place) -> Self {
         let addr = match self.info.addr().clone() {
             // The certificates of all servers have the name that the caller gave.
             ConnectionAddr::TcpTls { host: name, insecure, tls_params, .. } => {

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use super::{
     Way,
-    endpoint::Endpoint,
-    sentinel::{Place, Sentinels, SwitchListener},
+    endpoint::{Endpoint, Place},
+    sentinel::{Sentinels, SwitchListener},
 };
 use crate::{error::StoreError, store::settings::Settings};
 
@@ -30,7 +30,7 @@ impl Route {
     pub(super) async fn way(&self) -> Result<(Way, Option<Place>), StoreError> {
         let Some(sentinels) = &self.sentinels else { return Ok((self.endpoint.way(&self.settings), None)) };
         let place = sentinels.primary().await.map_err(StoreError::before_sending)?;
-        Ok((self.endpoint.of_node(&place.0, place.1).way(&self.settings), Some(place)))
+        Ok((self.endpoint.of_node(&place).way(&self.settings), Some(place)))
     }
 
     /// Calls `give_up` when the sentinels name another primary than this one, on the current runtime. The

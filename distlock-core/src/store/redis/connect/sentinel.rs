@@ -20,9 +20,9 @@ use tokio::{
 };
 
 use super::{
-    super::errors::{Denial, classify, words_of},
+    super::errors::{classify, words_of},
     Way,
-    endpoint::Endpoint,
+    endpoint::{Endpoint, Place},
 };
 use crate::{
     backoff::Backoff,
@@ -47,9 +47,6 @@ struct Sentinel {
     /// Host and port, for messages.
     address: String,
 }
-
-/// The host and port of a server.
-pub(super) type Place = (String, u16);
 
 /// A connection's task that follows the sentinels. The drop ends it.
 pub(super) struct SwitchListener(AbortHandle);
@@ -84,13 +81,12 @@ impl Sentinels {
         let mut until = Instant::now() + self.patience;
         while let Ok(Some(answer)) = timeout_at(until, asked.next()).await {
             match answer {
-                Ok(place) => named.push(place),
-                Err(error) => {
-                    failed.push(error);
-                    continue;
+                Ok(place) => {
+                    named.push(place);
+                    until = until.min(Instant::now() + GRACE);
                 }
+                Err(error) => failed.push(error),
             }
-            until = until.min(Instant::now() + GRACE);
             if named.last().is_some_and(|place| votes(&named, place) * 2 > self.all.len()) {
                 break;
             }
@@ -192,7 +188,7 @@ fn refusal(error: RedisError) -> StoreError {
         let detail = "it refuses the user name or password; give those of the sentinels by `sentinel_user` and \
                       `sentinel_pass`";
         StoreError::new(StoreErrorKind::Refused, detail)
-    } else if Denial::of(&text) == Some(Denial::Command) && text.contains("nknown command") {
+    } else if text.contains("nknown command") {
         let detail = "it is not a sentinel; name the sentinels, whose port is 26379 as a rule";
         StoreError::new(StoreErrorKind::Unfit, detail)
     } else {
