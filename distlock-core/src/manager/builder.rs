@@ -5,7 +5,7 @@ use std::{fmt, time::Duration};
 use tokio::runtime::Handle;
 
 #[cfg(feature = "redis")]
-use super::url::{of_client, of_connection};
+use super::url::servers::{of_client, of_connection};
 use super::{
     handle::LockManager,
     overrides::Overrides,
@@ -223,7 +223,8 @@ impl LockManagerBuilder {
     #[cfg(feature = "redis")]
     pub fn client(mut self, client: redis::Client) -> Self {
         let open = move |settings| of_client(&client, settings);
-        self.choice = Some(StoreChoice::Opener(Some(Scheme::REDIS), Box::new(open)));
+        self.choice =
+            Some(StoreChoice::Opener(Some(Scheme { kind: Kind::Server, has_tls: false }), Box::new(open)));
         self
     }
 
@@ -460,7 +461,7 @@ impl LockManagerBuilder {
     pub async fn connect(self) -> Result<LockManager, LockError> {
         let (manager, probe) = self.assemble()?;
         if let Some(probe) = probe {
-            probe.await?;
+            probe.await.map_err(|error| error.for_key(""))?;
         }
         Ok(manager)
     }
@@ -508,14 +509,12 @@ fn refuse_misplaced(scheme: Option<Scheme>, settings: &Settings) -> Result<(), L
         ("replicas", settings.replicas > 0, has_one_server, one_server),
         ("username", settings.login.user.is_some(), scheme.is_some(), server),
         ("password", settings.login.pass.is_some(), scheme.is_some(), server),
-        #[cfg(feature = "tls")]
         (
             "tls",
             settings.tls.is_some(),
             scheme.is_some_and(|scheme| scheme.has_tls),
             "a URL with TLS, such as `rediss://host`",
         ),
-        #[cfg(feature = "tls")]
         (
             "sentinel_tls",
             settings.sentinel_tls.is_some(),

@@ -15,8 +15,7 @@ mod overrides;
 mod url;
 
 pub use builder::LockManagerBuilder;
-pub use default::HasManager;
-pub use default::{current_manager, drain, set_default, shutdown, with_manager};
+pub use default::{HasManager, current_manager, drain, set_default, shutdown, with_manager};
 pub use handle::LockManager;
 pub use holders::HolderStream;
 pub use url::parse_duration;

@@ -1,6 +1,6 @@
 //! Settings that differ from the defaults, from the builder or from a URL.
 
-use std::{fmt, time::Duration};
+use std::time::Duration;
 
 use crate::{
     key::Key,
@@ -46,25 +46,5 @@ impl Overrides {
             label: self.owner.as_deref().map(Label::new).transpose()?,
             ..settings
         })
-    }
-}
-
-/// Sets a setting of the builder that the URL has, too.
-///
-/// # Errors
-/// A sentence that names the setting, if both say something else: neither may be ignored in silence.
-pub(super) fn set_by_url<T: PartialEq + fmt::Debug>(
-    name: &str,
-    setting: &mut Option<T>,
-    url: T,
-) -> Result<(), String> {
-    match setting {
-        Some(builder) if *builder != url => Err(format!(
-            "`{name}` is {url:?} in the URL, and {builder:?} by the builder; set it in one place"
-        )),
-        _ => {
-            *setting = Some(url);
-            Ok(())
-        }
     }
 }

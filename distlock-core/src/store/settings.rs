@@ -5,7 +5,7 @@ use std::time::Duration;
 #[cfg(feature = "credentials")]
 use super::redis::connect::credentials::Credentials;
 #[cfg(feature = "tls")]
-use super::redis::tls::Tls;
+pub(crate) use super::redis::tls::Tls;
 use crate::{
     error::LockError,
     limits::{
@@ -38,13 +38,16 @@ pub(crate) struct Settings {
     pub(crate) role: Role,
     /// The builder's user name and password, which the URL or the client does not have.
     pub(crate) login: Login,
-    #[cfg(feature = "tls")]
     pub(crate) tls: Option<Tls>,
-    #[cfg(feature = "tls")]
     pub(crate) sentinel_tls: Option<Tls>,
     #[cfg(feature = "credentials")]
     pub(crate) credentials: Option<Credentials>,
 }
+
+/// Without the feature there are no certificates.
+#[cfg(not(feature = "tls"))]
+#[derive(Clone)]
+pub(crate) enum Tls {}
 
 /// Who connects, and to which database: what a URL's parameters and the builder say of that. It may hold a
 /// password, so it has no `Debug`.
@@ -79,9 +82,7 @@ impl Default for Settings {
             label: None,
             role: Role::Single,
             login: Login::default(),
-            #[cfg(feature = "tls")]
             tls: None,
-            #[cfg(feature = "tls")]
             sentinel_tls: None,
             #[cfg(feature = "credentials")]
             credentials: None,

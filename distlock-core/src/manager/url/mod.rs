@@ -1,42 +1,115 @@
 //! The store that a URL names.
 //!
-//! - `scheme` has the schemes, `parameters` what stands behind the `?`, and `duration` reads a duration.
+//! - `parameters` reads what stands behind the `?`, and `duration` reads a duration.
 //! - `servers` reaches the servers that stand between.
-
-use std::pin::Pin;
 
 use super::overrides::Overrides;
 use crate::{
     error::LockError,
-    store::{MemoryStore, Store, settings::Settings},
+    store::{MemoryStore, Store, StoreFuture, settings::Settings},
 };
 
 mod duration;
 mod parameters;
-mod scheme;
 #[cfg(feature = "redis")]
-mod servers;
+pub(super) mod servers;
 
 pub use duration::parse as parse_duration;
 use parameters::Parameters;
-pub(super) use scheme::{KNOWN, Kind, Scheme};
-#[cfg(feature = "redis")]
-pub(super) use servers::{of_client, of_connection};
 
 /// Asks a server whether it answers, and whether it is set up as it must be.
-pub(super) type Probe = Pin<Box<dyn Future<Output = Result<(), LockError>> + Send>>;
+pub(super) type Probe = StoreFuture<()>;
 
 /// A store, and how to ask it whether it answers.
 pub(super) type Opened = (Box<dyn Store>, Option<Probe>);
+
+/// The URLs that are known, for messages.
+pub(super) const KNOWN: &str = "`redis://host[:port][/db]`, `unix:///path`, \
+     `redis-cluster://host[:port],..`, `redis-sentinel://host[:port],../service`, `redlock://host[:port],..[/db]` or \
+     `memory://`; also known are `valkey://` and `redis+unix://`, and with TLS `rediss://`, `valkeys://`, \
+     `rediss-cluster://`, `rediss-sentinel://` and `redlocks://`";
+
+/// A scheme that is known, and can be used with the features that are on.
+#[derive(Clone, Copy)]
+pub(super) struct Scheme {
+    pub(super) kind: Kind,
+    pub(super) has_tls: bool,
+}
+
+/// What a scheme leads to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// This process's memory.
+    Memory,
+    /// One server at a host.
+    Server,
+    /// One server at a Unix socket.
+    Socket,
+    /// A quorum of servers at their hosts.
+    Quorum,
+    /// One server, at the host that sentinels name.
+    Sentinel,
+    /// A cluster, by some of its servers.
+    Cluster,
+}
+
+impl Scheme {
+    /// The scheme of this name.
+    ///
+    /// # Errors
+    /// A sentence that says what to write instead.
+    fn of(name: &str) -> Result<Self, String> {
+        let (kind, has_tls) = match &*name.to_ascii_lowercase() {
+            "memory" => (Kind::Memory, false),
+            "redis" | "valkey" => (Kind::Server, false),
+            "rediss" | "valkeys" => (Kind::Server, true),
+            "unix" | "redis+unix" => (Kind::Socket, false),
+            "redis-cluster" => (Kind::Cluster, false),
+            "rediss-cluster" => (Kind::Cluster, true),
+            "redlock" => (Kind::Quorum, false),
+            "redlocks" => (Kind::Quorum, true),
+            "redis-sentinel" => (Kind::Sentinel, false),
+            "rediss-sentinel" => (Kind::Sentinel, true),
+            _ if name.chars().all(|char| char.is_ascii_alphanumeric() || "+-.".contains(char)) => {
+                return Err(format!("the URL's scheme `{name}` is not known; write {KNOWN}"));
+            }
+            // A password may stand in front of a second `://`.
+            _ => return Err(format!("the URL does not begin with a scheme; write {KNOWN}")),
+        };
+        let missing = if cfg!(not(feature = "redis")) && kind != Kind::Memory {
+            "redis"
+        } else if cfg!(not(feature = "tls")) && has_tls {
+            "tls"
+        } else {
+            return Ok(Self { kind, has_tls });
+        };
+        Err(needs_feature(&format!("{name}://"), missing))
+    }
+}
+
+impl Kind {
+    /// Whether all locks are on one server at a time.
+    pub(super) fn has_one_server(self) -> bool {
+        matches!(self, Self::Server | Self::Socket | Self::Sentinel)
+    }
+}
+
+/// The message for a part of a URL whose feature is off.
+fn needs_feature(part: &str, feature: &str) -> String {
+    format!(
+        "`{part}` needs the feature `{feature}`: distlock = {{ version = \"..\", features = [\"{feature}\"] }}"
+    )
+}
 
 /// A URL whose parts are known.
 ///
 /// Messages name the URL's scheme only, and parameters whose name is known: the rest may hold a password.
 pub(super) struct StoreUrl {
     pub(super) scheme: Scheme,
+    /// The name of the scheme, in lower case.
+    name: String,
     /// What stands between `://` and `?`.
     place: String,
-    #[cfg_attr(not(feature = "redis"), expect(dead_code, reason = "memory has no server"))]
     parameters: Parameters,
 }
 
@@ -68,7 +141,12 @@ impl StoreUrl {
             return Err("the URL has quotes around it; write it without them: not every file of settings removes them"
                 .to_owned());
         }
-        let (scheme, rest) = Scheme::of(url)?;
+        let Some((name, rest)) = url.split_once("://") else {
+            return Err(format!(
+                "the URL has no scheme; put `redis://` in front of the host, or write {KNOWN}"
+            ));
+        };
+        let (scheme, name) = (Scheme::of(name)?, name.to_ascii_lowercase());
         if rest.contains('#') {
             return Err("the URL has a `#`, which ends it; write it as `%23` in a password or a parameter; in place of \
                         `#insecure`, which would accept the certificate of every server, give the server's CA by \
@@ -79,8 +157,8 @@ impl StoreUrl {
         if !matches!(scheme.kind, Kind::Memory | Kind::Socket) {
             check_hosts(rest)?;
         }
-        let parameters = Parameters::parse(query, scheme, builder)?;
-        Ok(Self { scheme, place: place.to_owned(), parameters })
+        let parameters = Parameters::parse(query, scheme, &name, builder)?;
+        Ok(Self { scheme, name, place: place.to_owned(), parameters })
     }
 
     /// Makes the store. It connects when it is first used.

@@ -1,13 +1,9 @@
 //! The parameters of a URL, behind its `?`: settings of the builder, and those of redis-rs.
 
-use super::{
-    super::overrides::{Overrides, set_by_url},
-    duration,
-    scheme::{Kind, Scheme},
-};
-#[cfg(feature = "tls")]
-use crate::store::Tls;
-use crate::store::settings::Login;
+use std::fmt::Debug;
+
+use super::{super::overrides::Overrides, Kind, Scheme, duration};
+use crate::store::settings::{Login, Tls};
 
 /// What the parameters of a URL say that the builder does not have. It may hold a password, so it has no
 /// `Debug`.
@@ -17,7 +13,6 @@ pub(super) struct Parameters {
     /// The credentials of the sentinels, and whether they are reached by TLS.
     pub(super) sentinel_login: Login,
     pub(super) sentinel_tls: Option<bool>,
-    #[cfg(feature = "tls")]
     pub(super) tls: Option<Tls>,
 }
 
@@ -49,7 +44,12 @@ impl Parameters {
     ///
     /// # Errors
     /// A sentence that says what to write instead. It shows no value, because a URL may hold a password.
-    pub(super) fn parse(query: &str, scheme: Scheme, builder: &mut Overrides) -> Result<Self, String> {
+    pub(super) fn parse(
+        query: &str,
+        scheme: Scheme,
+        scheme_name: &str,
+        builder: &mut Overrides,
+    ) -> Result<Self, String> {
         let mut parameters = Self::default();
         let mut named = Vec::new();
         let pairs = || query.split('&').filter(|pair| !pair.is_empty());
@@ -65,8 +65,7 @@ impl Parameters {
                 let by_tls =
                     if OF_TLS.contains(&name) { ", or connect by TLS, as in `rediss://`" } else { "" };
                 return Err(format!(
-                    "the URL's parameter `{name}` means nothing with `{}://`; leave it out{by_tls}",
-                    scheme.name
+                    "the URL's parameter `{name}` means nothing with `{scheme_name}://`; leave it out{by_tls}"
                 ));
             }
             if named.contains(&name) {
@@ -116,6 +115,22 @@ impl Parameters {
         }
         Ok(())
     }
+}
+
+/// Sets a setting that the URL has.
+///
+/// # Errors
+/// A sentence that names the setting, if the builder says something else: neither may be ignored in silence.
+fn set_by_url<T: PartialEq + Debug>(name: &str, setting: &mut Option<T>, url: T) -> Result<(), String> {
+    if let Some(builder) = setting
+        && *builder != url
+    {
+        return Err(format!(
+            "`{name}` is {url:?} in the URL, and {builder:?} by the builder; set it in one place"
+        ));
+    }
+    *setting = Some(url);
+    Ok(())
 }
 
 /// The message for a parameter that is not known.

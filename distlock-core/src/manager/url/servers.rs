@@ -7,16 +7,13 @@ use futures_util::future::join_all;
 use redis::{Client, aio::ConnectionLike};
 use tokio::time::timeout;
 
-use super::{
-    Opened, StoreUrl,
-    scheme::{Kind, needs_feature},
-};
+use super::{Kind, Opened, StoreUrl, needs_feature};
 use crate::{
     error::{LockError, StoreError, StoreErrorKind},
     store::{
         ClusterStore, QuorumStore, RedisStore, Store,
         redis::{Endpoint, Login},
-        settings::{Role, Settings},
+        settings::{Role, Settings, Tls},
     },
 };
 
@@ -30,11 +27,11 @@ where
 {
     let store = Arc::new(store);
     let probe = probe(Arc::clone(&store));
-    (Box::new(store), Some(Box::pin(async { probe.await.map_err(|error| error.for_key("")) })))
+    (Box::new(store), Some(Box::pin(probe)))
 }
 
 /// The store over a connection that the caller made.
-pub(in super::super) fn of_connection<C>(connection: C, settings: Settings) -> Opened
+pub(crate) fn of_connection<C>(connection: C, settings: Settings) -> Opened
 where
     C: ConnectionLike + Clone + Send + Sync + 'static,
 {
@@ -42,7 +39,7 @@ where
 }
 
 /// The server of a client that the caller made.
-pub(in super::super) fn of_client(client: &Client, settings: Settings) -> Result<Opened, LockError> {
+pub(crate) fn of_client(client: &Client, settings: Settings) -> Result<Opened, LockError> {
     one(Endpoint::of(client).with_login(&settings.login)?, settings)
 }
 
@@ -51,24 +48,25 @@ fn one(server: Endpoint, settings: Settings) -> Result<Opened, LockError> {
 }
 
 /// The server at a host and port.
-fn reached(scheme: &str, place: &str, login: &Login) -> Result<Endpoint, LockError> {
-    Endpoint::from_url(&format!("{scheme}://{place}"))?.with_login(login)
+fn reached(scheme: &str, place: &str, login: &Login, tls: Option<&Tls>) -> Result<Endpoint, LockError> {
+    let server = Endpoint::from_url(&format!("{scheme}://{place}"))?.with_login(login)?;
+    match tls {
+        #[cfg(feature = "tls")]
+        Some(tls) => server.with_tls(tls),
+        _ => Ok(server),
+    }
 }
 
 impl StoreUrl {
     /// Makes the store of a URL that is not `memory://`.
-    pub(super) fn open_servers(&self, settings: Settings) -> Result<Opened, LockError> {
-        #[cfg(feature = "tls")]
-        let settings = match &self.parameters.tls {
-            Some(_) if settings.tls.is_some() => {
-                return Err(LockError::config(
-                    "`.tls(..)` was called, and the URL names certificates, too; leave one of them out",
-                ));
-            }
-            Some(tls) => Settings { tls: Some(tls.clone()), ..settings },
-            None => settings,
-        };
-        let (name, place) = (self.scheme.name, &*self.place);
+    pub(super) fn open_servers(mut self, mut settings: Settings) -> Result<Opened, LockError> {
+        if settings.tls.is_some() && self.parameters.tls.is_some() {
+            return Err(LockError::config(
+                "`.tls(..)` was called, and the URL names certificates, too; leave one of them out",
+            ));
+        }
+        settings.tls = settings.tls.or(self.parameters.tls.take());
+        let (name, place) = (&self.name, &self.place);
         match self.scheme.kind {
             Kind::Quorum => self.quorum(&settings),
             Kind::Cluster => self.cluster(settings),
@@ -93,13 +91,7 @@ impl StoreUrl {
             (_, true) => "rediss",
             (_, false) => "redis",
         };
-        let server = reached(scheme, place, &self.parameters.login)?;
-        #[cfg(feature = "tls")]
-        let server = match &settings.tls {
-            Some(tls) => server.with_tls(tls)?,
-            None => server,
-        };
-        server.with_login(&settings.login)
+        reached(scheme, place, &self.parameters.login, settings.tls.as_ref())?.with_login(&settings.login)
     }
 
     /// The parts of `[user:password@]host[:port],..[/more]`: the credentials with their `@`, which are those
@@ -144,7 +136,7 @@ impl StoreUrl {
         if !matches!(database, "" | "0") {
             return Err(LockError::config(format!(
                 "`{}://` takes no database: a cluster has one only; leave it out",
-                self.scheme.name
+                self.name
             )));
         }
         let seeds = hosts.into_iter().map(|host| self.server(&format!("{credentials}{host}/"), &settings));
@@ -161,7 +153,7 @@ impl StoreUrl {
             return Err(LockError::config(format!(
                 "the URL does not end with the name of one service; write `{}://host[:port],host[:port],../service`, \
                  and a database as `?db=2`",
-                self.scheme.name
+                self.name
             )));
         }
         let sentinels = differing(hosts.into_iter().map(|host| self.one_sentinel(host, &settings)))?;
@@ -176,10 +168,7 @@ impl StoreUrl {
         // The last colon of `[::1]` does not begin a port.
         let has_port = host.rsplit(']').next().is_some_and(|rest| rest.contains(':'));
         let place = if has_port { host.to_owned() } else { format!("{host}:26379") };
-        #[cfg(feature = "tls")]
         let has_own_certificates = settings.sentinel_tls.is_some();
-        #[cfg(not(feature = "tls"))]
-        let has_own_certificates = false;
         let has_tls = self.parameters.sentinel_tls.unwrap_or(self.scheme.has_tls || has_own_certificates);
         if has_tls && cfg!(not(feature = "tls")) {
             return Err(LockError::config(needs_feature("sentinel_tls=yes", "tls")));
@@ -189,14 +178,8 @@ impl StoreUrl {
                 "`.sentinel_tls(..)` was called, and the URL says `sentinel_tls=no`; leave one of them out",
             ));
         }
-        let login = &self.parameters.sentinel_login;
-        let sentinel = reached(if has_tls { "rediss" } else { "redis" }, &place, login)?;
-        #[cfg(feature = "tls")]
-        if let Some(tls) = settings.sentinel_tls.as_ref().or(settings.tls.as_ref()).filter(|_| has_tls) {
-            return sentinel.with_tls(tls);
-        }
-        let _ = settings;
-        Ok(sentinel)
+        let tls = settings.sentinel_tls.as_ref().or(settings.tls.as_ref()).filter(|_| has_tls);
+        reached(if has_tls { "rediss" } else { "redis" }, &place, &self.parameters.sentinel_login, tls)
     }
 }
 
