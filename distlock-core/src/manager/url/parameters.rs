@@ -109,9 +109,8 @@ impl Parameters {
             "protocol" if ["2", "resp2", "3", "resp3"].contains(&&*value) => {}
             "protocol" => return Err(is_not("known; write `protocol=resp2` or `protocol=resp3`")),
             #[cfg(feature = "tls")]
-            _ => self.tls.get_or_insert_default().set(name, value)?,
-            #[cfg(not(feature = "tls"))]
-            _ => {}
+            "cacert" | "cert" | "key" | "sni" => self.tls.get_or_insert_default().set(name, value)?,
+            _ => return Err(unknown(name, true)),
         }
         Ok(())
     }
@@ -228,6 +227,17 @@ mod tests {
         ] {
             assert_eq!(meant(written), name, "{written}");
         }
+    }
+
+    #[test]
+    #[cfg(feature = "tls")]
+    fn each_listed_parameter_has_a_meaning_and_no_other() {
+        let has_meaning = |name| {
+            Parameters::default().set(name, "2".to_owned(), &mut Overrides::default())
+                != Err(unknown(name, true))
+        };
+        assert!(all().all(has_meaning));
+        assert!(!has_meaning("forgotten"));
     }
 
     #[test]
