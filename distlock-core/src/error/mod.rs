@@ -2,7 +2,7 @@
 //!
 //! The file `store` has the error of a store's operation.
 
-use std::{error::Error as StdError, fmt, io, time::Duration};
+use std::{error::Error as StdError, fmt, io, iter, time::Duration};
 
 use crate::{holder::Holder, limits::MAX_KEY_BYTES};
 
@@ -249,18 +249,20 @@ pub fn key_reused(key: &str) -> LockError {
 
 impl fmt::Display for LockError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let key = quoted(self.key());
+        let for_key = if self.key().is_empty() { String::new() } else { format!(" for the lock on {key}") };
         match self {
-            Self::Busy { key, waited, remaining, holder } => {
+            Self::Busy { waited, remaining, holder, .. } => {
                 let label = holder.as_ref().and_then(|holder| holder.label.as_deref());
-                write!(f, "lock on {} is busy: held by {}", quoted(key), label.unwrap_or("someone else"))?;
+                write!(f, "lock on {key} is busy: held by {}", label.unwrap_or("someone else"))?;
                 if let Some(remaining) = remaining {
                     write!(f, " for another {} unless renewed", rounded(*remaining))?;
                 }
                 write!(f, ", waited {}", rounded(*waited))
             }
-            Self::Lost { key, reason } => write!(f, "lock on {} was lost: {reason}", quoted(key)),
-            Self::AlreadyDone { key, holder, reason, .. } => {
-                write!(f, "the work of {} is done", quoted(key))?;
+            Self::Lost { reason, .. } => write!(f, "lock on {key} was lost: {reason}"),
+            Self::AlreadyDone { holder, reason, .. } => {
+                write!(f, "the work of {key} is done")?;
                 if let Some(label) = &holder.label {
                     write!(f, " by {label}")?;
                 }
@@ -271,27 +273,24 @@ impl fmt::Display for LockError {
                     .as_ref()
                     .map_or(Ok(()), |reason| write!(f, "; its result cannot be given back: {reason}"))
             }
-            Self::KeyReused { key } => write!(
+            Self::KeyReused { .. } => write!(
                 f,
-                "{} belongs to another request: its work was done for other values; use a new key",
-                quoted(key)
+                "{key} belongs to another request: its work was done for other values; use a new key"
             ),
-            Self::Store { key, source } => write!(f, "lock store failed{}: {source}", for_key(key)),
-            Self::Reentrant { key } => write!(
+            Self::Store { source, .. } => write!(f, "lock store failed{for_key}: {source}"),
+            Self::Reentrant { .. } => write!(
                 f,
-                "lock on {} is already held by this call chain: it would wait for itself; call a function without the lock instead",
-                quoted(key)
+                "lock on {key} is already held by this call chain: it would wait for itself; call a function without the lock instead"
             ),
-            Self::InvalidKey { key, reason } => write!(f, "invalid lock key {}: {reason}", quoted(key)),
-            Self::InvalidDuration { key, setting, value, reason } => {
-                write!(f, "invalid {setting} {value:?} for the lock on {}: {reason}", quoted(key))
+            Self::InvalidKey { reason, .. } => write!(f, "invalid lock key {key}: {reason}"),
+            Self::InvalidDuration { setting, value, reason, .. } => {
+                write!(f, "invalid {setting} {value:?} for the lock on {key}: {reason}")
             }
-            Self::NoManager { key } => write!(
+            Self::NoManager { .. } => write!(
                 f,
-                "no lock manager for the lock on {}: call distlock::set_default(manager) at start-up, wrap the call in distlock::with_manager(manager, ..), or name one with `locks = ..`",
-                quoted(key)
+                "no lock manager for the lock on {key}: call distlock::set_default(manager) at start-up, wrap the call in distlock::with_manager(manager, ..), or name one with `locks = ..`"
             ),
-            Self::Config { key, reason } => write!(f, "lock configuration{}: {reason}", for_key(key)),
+            Self::Config { reason, .. } => write!(f, "lock configuration{for_key}: {reason}"),
         }
     }
 }
@@ -342,12 +341,7 @@ impl fmt::Debug for LockError {
 /// Writes the message of an error, and that of each source after `: `.
 fn write_with_sources(error: &dyn StdError, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     write!(f, "{error}")?;
-    let mut next = error.source();
-    while let Some(source) = next {
-        write!(f, ": {source}")?;
-        next = source.source();
-    }
-    Ok(())
+    iter::successors(error.source(), |&cause| cause.source()).try_for_each(|cause| write!(f, ": {cause}"))
 }
 
 impl StoreError {
@@ -471,11 +465,6 @@ fn quoted(key: &str) -> String {
     let shown: String = key.chars().take(SHOWN).map(text).collect();
     let rest = if key.chars().nth(SHOWN).is_some() { ".." } else { "" };
     format!("`{shown}{rest}`")
-}
-
-/// ` for the lock on ..`, or nothing if there is no key yet.
-fn for_key(key: &str) -> String {
-    if key.is_empty() { String::new() } else { format!(" for the lock on {}", quoted(key)) }
 }
 
 /// A time that was measured, in whole milliseconds.

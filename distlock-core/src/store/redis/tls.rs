@@ -8,8 +8,6 @@ use rustls::{
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
 };
 
-use crate::error::LockError;
-
 /// Certificates for TLS that the platform does not have: an authority of your own, and what the server asks
 /// of its clients. For [`LockManagerBuilder::tls`](crate::LockManagerBuilder::tls).
 ///
@@ -36,7 +34,7 @@ pub struct Tls {
     /// The client's certificate, and its private key.
     certificate: Option<Pem>,
     key: Option<Pem>,
-    server_name: Option<String>,
+    pub(super) server_name: Option<String>,
 }
 
 /// A text in PEM form, and where it comes from, for messages.
@@ -97,40 +95,26 @@ impl Tls {
     /// # Errors
     /// A sentence that names the file and the cause.
     pub(crate) fn set(&mut self, parameter: &str, value: String) -> Result<(), String> {
-        let read = |path: &str| {
-            let text =
-                std::fs::read(path).map_err(|error| format!("the file `{path}` cannot be read: {error}"))?;
-            Ok::<_, String>(Some(Pem::new(text, format!("in `{path}`"))))
+        let pem = match parameter {
+            "cacert" => &mut self.ca,
+            "cert" => &mut self.certificate,
+            "key" => &mut self.key,
+            _ => {
+                self.server_name = Some(value);
+                return Ok(());
+            }
         };
-        match parameter {
-            "cacert" => self.ca = read(&value)?,
-            "cert" => self.certificate = read(&value)?,
-            "key" => self.key = read(&value)?,
-            _ => self.server_name = Some(value),
-        }
+        let text =
+            std::fs::read(&value).map_err(|error| format!("the file `{value}` cannot be read: {error}"))?;
+        *pem = Some(Pem::new(text, format!("in `{value}`")));
         Ok(())
-    }
-
-    pub(super) fn name(&self) -> Option<&str> {
-        self.server_name.as_deref()
     }
 
     /// The certificates as redis-rs takes them.
     ///
     /// # Errors
-    /// [`LockError::Config`] for what could not be used at any connection.
-    pub(super) fn certificates(&self) -> Result<TlsCertificates, LockError> {
-        self.check().map_err(LockError::config)?;
-        let identity = self.certificate.clone().zip(self.key.clone());
-        let client_tls = identity.map(|(certificate, key)| ClientTlsConfig {
-            client_cert: certificate.text,
-            client_key: key.text,
-        });
-        Ok(TlsCertificates { client_tls, root_cert: self.ca.clone().map(|ca| ca.text) })
-    }
-
-    /// No message shows a part of a PEM text.
-    fn check(&self) -> Result<(), String> {
+    /// A sentence about what could not be used at any connection. It shows no part of a PEM text.
+    pub(super) fn certificates(&self) -> Result<TlsCertificates, String> {
         if let Some(ca) = &self.ca {
             let mut roots = RootCertStore::empty();
             for certificate in certificates(ca, "CA")? {
@@ -145,6 +129,7 @@ impl Tls {
                     .to_owned(),
             );
         }
+        let mut client_tls = None;
         if let (Some(certificate), Some(key)) = (&self.certificate, &self.key) {
             let chain = certificates(certificate, "client certificate")?;
             let private = PrivateKeyDer::from_pem_slice(&key.text).map_err(|_| {
@@ -161,12 +146,14 @@ impl Tls {
                     if *place == certificate.place { "" } else { &format!("{} and ", certificate.place) };
                 format!("the client certificate and key {places}{place} cannot be used: {error}")
             })?;
+            client_tls =
+                Some(ClientTlsConfig { client_cert: certificate.text.clone(), client_key: key.text.clone() });
         }
         if let Some(name) = &self.server_name {
             ServerName::try_from(&**name)
                 .map_err(|_| format!("the server name `{name}` is neither a DNS name nor an address"))?;
         }
-        Ok(())
+        Ok(TlsCertificates { client_tls, root_cert: self.ca.clone().map(|ca| ca.text) })
     }
 }
 

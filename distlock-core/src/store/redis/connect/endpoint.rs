@@ -70,9 +70,9 @@ impl Endpoint {
     /// [`LockError::Config`] for a certificate, a key or a name that cannot be used.
     #[cfg(feature = "tls")]
     pub(crate) fn with_tls(mut self, tls: &super::super::Tls) -> Result<Self, LockError> {
-        let certificates = tls.certificates()?;
+        let certificates = tls.certificates().map_err(LockError::config)?;
         let mut addr = self.info.addr().clone();
-        if let (ConnectionAddr::TcpTls { host, .. }, Some(name)) = (&mut addr, tls.name()) {
+        if let (ConnectionAddr::TcpTls { host, .. }, Some(name)) = (&mut addr, &tls.server_name) {
             self.host = Some(std::mem::replace(host, name.to_owned()));
         }
         let client = Client::build_with_tls(self.info.set_addr(addr), certificates);
@@ -86,24 +86,27 @@ impl Endpoint {
     /// [`LockError::Config`] for what the server has already.
     pub(crate) fn with_login(mut self, login: &Login) -> Result<Self, LockError> {
         let mut redis = self.info.redis_settings().clone();
-        let once = |is_free, what, by| {
-            let twice = || {
-                LockError::config(format!(
-                    "the {what} is given twice, by the URL or the client and by {by}; leave one of them out"
-                ))
-            };
-            if is_free { Ok(()) } else { Err(twice()) }
+        let twice = |what, by| {
+            Err(LockError::config(format!(
+                "the {what} is given twice, by the URL or the client and by {by}; leave one of them out"
+            )))
         };
         if let Some(db) = login.db {
-            once(redis.db() == 0, "database", "the parameter `db`")?;
+            if redis.db() != 0 {
+                return twice("database", "the parameter `db`");
+            }
             redis = redis.set_db(db.into());
         }
         if let Some(user) = &login.user {
-            once(redis.username().is_none(), "user name", "`.username(..)` or the parameter `user`")?;
+            if redis.username().is_some() {
+                return twice("user name", "`.username(..)` or the parameter `user`");
+            }
             redis = redis.set_username(user);
         }
         if let Some(pass) = &login.pass {
-            once(redis.password().is_none(), "password", "`.password(..)` or the parameter `pass`")?;
+            if redis.password().is_some() {
+                return twice("password", "`.password(..)` or the parameter `pass`");
+            }
             redis = redis.set_password(pass);
         }
         self.info = self.info.set_redis_settings(redis);
@@ -159,8 +162,8 @@ impl AsyncDNSResolver for OfHost {
         port: u16,
     ) -> RedisFuture<'a, Box<dyn Iterator<Item = SocketAddr> + Send + 'a>> {
         Box::pin(async move {
-            let found: Vec<_> = tokio::net::lookup_host((&*self.0, port)).await?.collect();
-            Ok(Box::new(found.into_iter()) as Box<dyn Iterator<Item = SocketAddr> + Send>)
+            let found = tokio::net::lookup_host((&*self.0, port)).await?;
+            Ok(Box::new(found) as Box<_>)
         })
     }
 }
