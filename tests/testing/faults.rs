@@ -142,3 +142,10 @@ async fn a_fault_replaces_the_one_before() {
 fn an_empty_key_is_refused() {
     TestLocks::new().busy("");
 }
+
+#[tokio::test]
+async fn a_busy_key_has_one_holder() {
+    let locks = TestLocks::new();
+    locks.busy("order:42");
+    assert_eq!(locks.manager().inspect_all("order:42").await.unwrap().len(), 1);
+}

@@ -110,7 +110,7 @@ impl Store for TestStore {
 
     fn inspect(&self, key: &Key) -> StoreFuture<Option<Holder>> {
         let other = Holder::unknown(key.name()).with_remaining(Some(REMAINING));
-        self.unless_faulty(key, Some(Some(other)), self.memory.inspect(key))
+        self.unless_faulty(key, (key.permit() == 0).then_some(Some(other)), self.memory.inspect(key))
     }
 
     fn list(&self, namespace: &str, prefix: &str) -> HolderPages {
