@@ -43,9 +43,9 @@ struct Listing {
 
 impl Quorum {
     /// The holder that keeps others from a majority; `None` if a majority is free.
-    pub(super) async fn inspect(&self, key: &Key) -> Result<Option<Holder>, StoreError> {
+    pub(super) async fn inspect(self: Arc<Self>, key: Key) -> Result<Option<Holder>, StoreError> {
         let has_holder = |seen: &Seen| majority_holder(self.nodes.len(), &holders(seen)).is_some();
-        self.look(key, has_holder).await.map(|(holder, _)| holder)
+        self.look(&key, has_holder).await.map(|(holder, _)| holder)
     }
 
     /// The holder that keeps others from a majority. If there is one, waits until the answers are enough.
@@ -76,8 +76,8 @@ impl Quorum {
     }
 
     /// Breaks the holder on all nodes.
-    pub(super) async fn break_lock(&self, key: &Key, holder: HolderId) -> Result<bool, StoreError> {
-        let mut round = Round::start(&self.nodes, key, move |store, key| store.break_lock(key, holder));
+    pub(super) async fn break_lock(self: Arc<Self>, key: Key, holder: HolderId) -> Result<bool, StoreError> {
+        let mut round = Round::start(&self.nodes, &key, move |store, key| store.break_lock(key, holder));
         round.decide(RELEASE_PATIENCE).await;
         let tally = round.finish(|_, _| {});
         match tally.verdict() {

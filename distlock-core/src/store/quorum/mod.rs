@@ -119,7 +119,7 @@ impl QuorumStore {
 
     /// Checks that a majority answers.
     pub(crate) async fn ping(&self) -> Result<(), StoreError> {
-        self.quorum.inspect(&Key::stored("", node::PROBE_KEY)).await.map(drop)
+        self.inspect(&Key::stored("", node::PROBE_KEY)).await.map(drop)
     }
 
     fn with_wall_clock(
@@ -140,13 +140,11 @@ impl QuorumStore {
 
 impl Store for QuorumStore {
     fn acquire(&self, key: &Key, owner: &OwnerToken, ttl: Duration, fenced: bool) -> StoreFuture<Acquired> {
-        let (quorum, key, owner) = (Arc::clone(&self.quorum), key.clone(), *owner);
-        Box::pin(async move { quorum.acquire(&key, owner, ttl, fenced).await })
+        Box::pin(Arc::clone(&self.quorum).acquire(key.clone(), *owner, ttl, fenced))
     }
 
     fn renew(&self, key: &Key, owner: &OwnerToken, ttl: Duration) -> StoreFuture<bool> {
-        let (quorum, key, owner) = (Arc::clone(&self.quorum), key.clone(), *owner);
-        Box::pin(async move { quorum.renew(&key, owner, ttl).await })
+        Box::pin(Arc::clone(&self.quorum).renew(key.clone(), *owner, ttl))
     }
 
     fn raise_fence(&self, key: &Key, owner: &OwnerToken, fence: FencingToken) -> StoreFuture<bool> {
@@ -160,17 +158,15 @@ impl Store for QuorumStore {
     }
 
     fn inspect(&self, key: &Key) -> StoreFuture<Option<Holder>> {
-        let (quorum, key) = (Arc::clone(&self.quorum), key.clone());
-        Box::pin(async move { quorum.inspect(&key).await })
+        Box::pin(Arc::clone(&self.quorum).inspect(key.clone()))
     }
 
     fn list(&self, namespace: &str, prefix: &str) -> HolderPages {
-        Quorum::list(Arc::clone(&self.quorum), namespace, prefix)
+        Arc::clone(&self.quorum).list(namespace, prefix)
     }
 
     fn break_lock(&self, key: &Key, holder: HolderId) -> StoreFuture<bool> {
-        let (quorum, key) = (Arc::clone(&self.quorum), key.clone());
-        Box::pin(async move { quorum.break_lock(&key, holder).await })
+        Box::pin(Arc::clone(&self.quorum).break_lock(key.clone(), holder))
     }
 
     fn acquire_or_enqueue(
@@ -186,7 +182,7 @@ impl Store for QuorumStore {
             if let Some(refusal) = quorum.splits.refusal(&key, enqueue.waiting_since) {
                 return Ok(refusal);
             }
-            quorum.acquire(&key, owner, ttl, fenced).await
+            quorum.acquire(key, owner, ttl, fenced).await
         })
     }
 
@@ -209,7 +205,7 @@ impl Store for QuorumStore {
                 }
                 servers
             }));
-            Diagnosis::new(diagnoses.await.into_iter().flatten().collect())
+            Diagnosis::new(diagnoses.await.concat())
         })
     }
 
@@ -264,8 +260,8 @@ const UNKNOWN_TTL: Duration = Duration::from_secs(60);
 impl Quorum {
     /// Acquires on a majority, with a fencing token that a majority has stored if `fenced`.
     async fn acquire(
-        &self,
-        key: &Key,
+        self: Arc<Self>,
+        key: Key,
         token: OwnerToken,
         ttl: Duration,
         fenced: bool,
@@ -273,12 +269,12 @@ impl Quorum {
         // All nodes are to draw this host's clock, or one more than the highest token granted here.
         let highest = self.highest_fence.load(Ordering::Relaxed);
         let proposal = fenced.then(|| FencingToken::draw(highest, self.wall_clock.micros(), None));
-        let mut round = Round::start(&self.nodes, key, move |store, key| match proposal {
+        let mut round = Round::start(&self.nodes, &key, move |store, key| match proposal {
             Some(proposal) => store.acquire_proposed(key, &token, ttl, proposal),
             None => store.acquire(key, &token, ttl, false),
         });
         let sent = round.sent;
-        let owner = Owner::new(&self.nodes, key, token, ttl, At::Asked, sent);
+        let owner = Owner::new(&self.nodes, &key, token, ttl, At::Asked, sent);
         // Leases that are left to lapse are not released.
         self.owners.lock().insert(token, Arc::clone(&owner), |other| other.has_ended(sent));
         round.decide(LEAST_PATIENCE).await;
@@ -287,20 +283,20 @@ impl Quorum {
             round.finish(move |node, answer| owner.note_acquired(node, answer))
         };
         let granted = match tally.verdict() {
-            Verdict::Accepted if fenced => self.agree_on_fence(key, &owner, &tally).await,
+            Verdict::Accepted if fenced => self.agree_on_fence(&key, &owner, &tally).await,
             Verdict::Accepted => Ok(Some(Acquired::granted(None))),
             // Contenders may have taken some nodes each.
             Verdict::Rejected | Verdict::Divided => Ok(None),
             Verdict::Failed => Err(tally.error(&self.nodes)),
         };
         if let Ok(Some(granted)) = granted {
-            self.splits.note_grant(key);
+            self.splits.note_grant(&key);
             return Ok(granted);
         }
         let took = sent.elapsed();
         // An attempt that failed must not keep the nodes that it got from others.
-        let _ = self.release(key, token, LEAST_PATIENCE).await;
-        granted.map(|_| self.refused(key, &tally, took))
+        let _ = self.release(&key, token, LEAST_PATIENCE).await;
+        granted.map(|_| self.refused(&key, &tally, took))
     }
 
     /// The answer of an attempt that got no majority, although one has answered within this time.
@@ -360,13 +356,13 @@ impl Quorum {
     }
 
     /// Renews on a majority, and then heals the nodes that have lost the lease.
-    async fn renew(&self, key: &Key, token: OwnerToken, ttl: Duration) -> Result<bool, StoreError> {
+    async fn renew(self: Arc<Self>, key: Key, token: OwnerToken, ttl: Duration) -> Result<bool, StoreError> {
         let owner = self.owners.lock().values.get(&token).cloned();
         if let Some(owner) = owner.as_ref().filter(|owner| ttl < owner.ttl) {
             // A renewal that shortens the lease is its end.
             owner.leave();
         }
-        let mut round = Round::start(&self.nodes, key, move |store, key| store.renew(key, &token, ttl));
+        let mut round = Round::start(&self.nodes, &key, move |store, key| store.renew(key, &token, ttl));
         round.decide(ttl / RENEWALS_PATIENCE_PER_TTL).await;
         let renewed = owner.filter(|_| round.tally.verdict() == Verdict::Accepted);
         if let Some(owner) = &renewed {

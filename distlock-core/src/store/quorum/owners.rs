@@ -110,16 +110,14 @@ impl Owner {
 
     /// Has a node take the lease again that it has lost, in the background.
     pub(super) fn heal(self: &Arc<Self>, node: usize) {
-        let (rest, fence) = {
-            let mut state = self.state.lock();
-            let rest =
-                state.ends.map_or(Duration::ZERO, |ends| ends.saturating_duration_since(Instant::now()));
-            if rest < LEAST_REST || state.at[node] == At::Asked {
-                return;
-            }
-            state.at[node] = At::Asked;
-            (rest, state.fence)
-        };
+        let mut state = self.state.lock();
+        let State { ends: Some(ends), fence, .. } = *state else { return };
+        let rest = ends.saturating_duration_since(Instant::now());
+        if rest < LEAST_REST || state.at[node] == At::Asked {
+            return;
+        }
+        state.at[node] = At::Asked;
+        drop(state);
         let (owner, token) = (Arc::clone(self), self.token);
         let taken =
             self.nodes[node].send(&self.key, move |store, key| store.take_again(key, &token, rest, fence));

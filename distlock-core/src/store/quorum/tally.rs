@@ -1,8 +1,8 @@
 //! The nodes' answers to one command: when they decide it, and how.
 
-use std::{fmt::Write, sync::Arc, time::Duration};
+use std::{fmt::Write, time::Duration};
 
-use super::node::Node;
+use super::node::Nodes;
 use crate::{
     error::{StoreError, StoreErrorKind},
     holder::Holder,
@@ -104,7 +104,7 @@ impl<T: Vote> Tally<T> {
     }
 
     /// The error of a command that is not decided, which names each failed node and its error.
-    pub(super) fn error(&self, nodes: &[Arc<Node>]) -> StoreError {
+    pub(super) fn error(&self, nodes: &Nodes) -> StoreError {
         let errors: Vec<_> =
             self.answers.iter().flatten().filter_map(|answer| answer.as_ref().err()).collect();
         let (accepted, rejected) = (self.accepted(), self.rejected());
@@ -130,7 +130,7 @@ impl<T: Vote> Tally<T> {
 
 impl Tally<bool> {
     /// What a majority has answered.
-    pub(super) fn answer(&self, nodes: &[Arc<Node>]) -> Result<bool, StoreError> {
+    pub(super) fn answer(&self, nodes: &Nodes) -> Result<bool, StoreError> {
         match self.verdict() {
             Verdict::Accepted => Ok(true),
             Verdict::Rejected => Ok(false),
