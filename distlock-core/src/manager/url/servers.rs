@@ -1,7 +1,7 @@
 //! The servers that a URL, a client or a connection leads to: one, a quorum, a cluster, or the one that
 //! sentinels name.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use redis::{Client, aio::ConnectionLike};
@@ -116,13 +116,12 @@ impl StoreUrl {
     fn quorum(&self, settings: &Settings) -> Result<Opened, LockError> {
         let (credentials, hosts, database) = self.several()?;
         let at = |host| self.server(&format!("{credentials}{host}/{database}"), settings);
-        let servers = differing(hosts.into_iter().map(at))?.into_iter();
-        let nodes = servers.map(|server| RedisStore::at(server, settings.of(Role::QuorumNode)).map(Arc::new));
-        let nodes: Vec<_> = nodes.collect::<Result<_, _>>()?;
-        let named = |node: &Arc<RedisStore>| {
-            (node.address().to_owned(), Box::new(Arc::clone(node)) as Box<dyn Store>)
-        };
-        let store = QuorumStore::new(nodes.iter().map(named))?;
+        let mut nodes = Vec::new();
+        for server in differing(hosts.into_iter().map(at))? {
+            nodes.push(Arc::new(RedisStore::at(server, settings.of(Role::QuorumNode))?));
+        }
+        let named = nodes.iter().map(|node| (node.address().to_owned(), Box::new(Arc::clone(node)) as _));
+        let store = QuorumStore::new(named)?;
         Ok(opened(store, |store| async move {
             let answer = store.ping().await;
             check_nodes(&nodes).await?;
@@ -205,10 +204,10 @@ async fn check_nodes(nodes: &[Arc<RedisStore>]) -> Result<(), StoreError> {
             _ => Ok(timeout(PATIENCE, node.run_id()).await.ok().flatten()),
         }
     });
-    let run_ids: Vec<_> = join_all(asked).await.into_iter().collect::<Result<_, _>>()?;
-    for (at, run_id) in run_ids.iter().enumerate().filter(|(_, run_id)| run_id.is_some()) {
-        if let Some(twin) = run_ids[..at].iter().position(|other| other == run_id) {
-            let (one, other) = (nodes[twin].address(), nodes[at].address());
+    let mut addresses = HashMap::new();
+    for (node, run_id) in nodes.iter().zip(join_all(asked).await) {
+        let other = node.address();
+        if let Some(one) = run_id?.and_then(|run_id| addresses.insert(run_id, other)) {
             let detail = format!(
                 "the nodes `{one}` and `{other}` are one server under two names: it would count as two"
             );

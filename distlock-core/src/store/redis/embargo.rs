@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use redis::{Pipeline, RedisResult, aio::ConnectionLike};
+use redis::aio::ConnectionLike;
 use tokio::time::Instant;
 
 use super::{
@@ -137,23 +137,17 @@ async fn after_failover(
     };
     let now = Instant::now();
     let record = keys::channel(settings.namespace(), format_args!("r{id}"));
-    let (time, met) = met(connection, &record).await.map_err(classify)?;
+    let (seconds, micros): (u64, u64) = redis::cmd("TIME").query_async(connection).await.map_err(classify)?;
+    let (time, lasts) = (seconds * 1000 + micros / 1000, millis(RECORD_LASTS));
+    // The record says when this server was first met as the primary, in ms.
+    let mut commands = redis::pipe();
+    commands.cmd("SET").arg(&record).arg(time).arg("NX").arg("PX").arg(lasts).ignore();
+    commands.cmd("PEXPIRE").arg(&record).arg(lasts).ignore();
+    let (met,): (String,) = commands.get(record).query_async(connection).await.map_err(classify)?;
     let met = met.parse().map_err(|_| nonsense("the record of a failover is not a time"))?;
     // A clock that was stepped back makes the delay longer, and never longer than from now on.
     let passed = Duration::from_millis(time.saturating_sub(met));
     Ok(now + settings.failover_delay.saturating_sub(passed))
-}
-
-/// The server's time, and when this server was first met as the primary, in ms.
-async fn met(connection: &mut impl ConnectionLike, record: &str) -> RedisResult<(u64, String)> {
-    let (seconds, micros): (u64, u64) = redis::cmd("TIME").query_async(connection).await?;
-    let time = seconds * 1000 + micros / 1000;
-    let lasts = millis(RECORD_LASTS);
-    let mut commands = Pipeline::with_capacity(3);
-    commands.cmd("SET").arg(record).arg(time).arg("NX").arg("PX").arg(lasts).ignore();
-    commands.cmd("PEXPIRE").arg(record).arg(lasts).ignore();
-    let (met,) = commands.cmd("GET").arg(record).query_async(connection).await?;
-    Ok((time, met))
 }
 
 #[cfg(test)]

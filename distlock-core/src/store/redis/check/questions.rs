@@ -291,11 +291,11 @@ impl Answers<'_> {
 
     /// The server's clock, for which it was asked at `sent`.
     fn clock(&self, sent: SystemTime, round_trip: Duration) -> Option<ClockDifference> {
-        let (seconds, micros): (u64, u64) = self.read(Question::Time)?;
-        let theirs = Duration::from_secs(seconds) + Duration::from_micros(micros);
-        let ours = sent.duration_since(UNIX_EPOCH).ok()? + round_trip / 2;
-        let micros = |time: Duration| i64::try_from(time.as_micros()).ok();
-        Some(ClockDifference::new(micros(theirs)? - micros(ours)?, round_trip / 2))
+        let (seconds, micros): (i64, i64) = self.read(Question::Time)?;
+        let ours =
+            i64::try_from((sent.duration_since(UNIX_EPOCH).ok()? + round_trip / 2).as_micros()).ok()?;
+        let theirs = seconds.checked_mul(1_000_000)?.checked_add(micros)?;
+        Some(ClockDifference::new(theirs.checked_sub(ours)?, round_trip / 2))
     }
 }
 

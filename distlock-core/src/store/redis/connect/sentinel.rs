@@ -12,9 +12,9 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use redis::{ErrorKind, PushInfo, PushKind, RedisError, RedisResult, aio::MultiplexedConnection};
+use redis::{ErrorKind, PushInfo, PushKind, RedisError};
 use tokio::{
-    sync::mpsc::{UnboundedReceiver, unbounded_channel},
+    sync::mpsc::unbounded_channel,
     task::AbortHandle,
     time::{Instant, sleep, timeout_at},
 };
@@ -130,7 +130,10 @@ impl Sentinels {
     async fn until_told_by(&self, sentinel: &Sentinel, known: &Place) {
         let mut delays = Backoff::new(Duration::from_secs(1), Duration::from_secs(30)).with_jitter(0.5);
         loop {
-            if let Ok((_connection, mut words)) = sentinel.subscribe().await {
+            let (sender, mut words) = unbounded_channel::<PushInfo>();
+            if let Ok(mut connection) = sentinel.way.clone().telling(sender).connect().await
+                && connection.subscribe("+switch-master").await.is_ok()
+            {
                 // The primary may have changed before the subscription. A word may be about another service.
                 loop {
                     if self.primary().await.is_ok_and(|primary| primary != *known) {
@@ -163,14 +166,6 @@ impl Sentinel {
             Err(error) => Err(refusal(error)),
         }
         .map_err(|error| error.at(&self.address))
-    }
-
-    /// A connection that is told of each new primary.
-    async fn subscribe(&self) -> RedisResult<(MultiplexedConnection, UnboundedReceiver<PushInfo>)> {
-        let (sender, words) = unbounded_channel();
-        let mut connection = self.way.clone().telling(sender).connect().await?;
-        connection.subscribe("+switch-master").await?;
-        Ok((connection, words))
     }
 }
 
