@@ -1,9 +1,6 @@
 //! `LockError` as an error type of axum handlers, or as a part of one.
 
-use axum_core::{
-    body::Body,
-    response::{IntoResponse, Response},
-};
+use axum_core::response::{IntoResponse, Response};
 use http::{
     StatusCode,
     header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER},
@@ -16,13 +13,10 @@ use crate::error::LockError;
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
         self.log_fault();
-        let mut response = Response::new(Body::from(self.body()));
-        *response.status_mut() =
-            StatusCode::from_u16(self.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        let headers = response.headers_mut();
-        headers.insert(CONTENT_TYPE, HeaderValue::from_static(Self::CONTENT_TYPE));
+        let status = StatusCode::from_u16(self.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        let mut response = (status, [(CONTENT_TYPE, Self::CONTENT_TYPE)], self.body()).into_response();
         if let Some(wait) = self.retry_after() {
-            headers.insert(RETRY_AFTER, HeaderValue::from(wait.as_secs()));
+            response.headers_mut().insert(RETRY_AFTER, HeaderValue::from(wait.as_secs()));
         }
         response.extensions_mut().insert(self.error);
         response

@@ -3,8 +3,6 @@
 use std::{fmt::Write as _, time::Duration};
 
 use crate::error::LockError;
-#[cfg(any(feature = "axum", feature = "actix-web", feature = "tonic"))]
-use crate::events;
 
 /// The longest `Retry-After`, unless [`Problem::max_retry_after`] sets another.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(5);
@@ -148,7 +146,7 @@ impl Problem {
     #[cfg(any(feature = "axum", feature = "actix-web", feature = "tonic"))]
     pub(super) fn log_fault(&self) {
         if self.status() == 500 && !matches!(self.error, LockError::Lost { .. }) {
-            events::request_failed(&self.error);
+            crate::events::request_failed(&self.error);
         }
     }
 
