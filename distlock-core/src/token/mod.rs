@@ -164,7 +164,7 @@ impl Hash for OwnerToken {
 /// The child of a fork has a copy of its parent's bytes and label, and draws its own. A copy of a virtual
 /// machine cannot be noticed: at most 31 tokens may be the same in both, if both draw them in the same
 /// milliseconds.
-#[cfg_attr(feature = "simulation", derive(Clone))]
+#[derive(Clone)]
 struct Random {
     bytes: [u8; 16 * 32],
     /// The number of bytes that are used up.
