@@ -1,7 +1,6 @@
 //! One leader among all processes: a loop around a lock.
 
 use std::{
-    future::Future,
     ops::ControlFlow,
     panic::{AssertUnwindSafe, resume_unwind},
     sync::Arc,
@@ -71,7 +70,7 @@ impl LockRequest {
         F: Future<Output = ControlFlow<T>>,
         B: FnMut(Arc<LockGuard>) -> F,
     {
-        self.check_kind("lead")?;
+        self.options.check_kind(&self.name, "lead")?;
         let request = self.fenced().wait_forever();
         let mut pause = PAUSE;
         loop {
@@ -84,10 +83,9 @@ impl LockRequest {
                     if let Some(guard) = Arc::into_inner(guard) {
                         guard.finish().await;
                     }
-                    match ended {
-                        Ok(Ok(ControlFlow::Break(value))) => return Ok(value),
-                        Ok(_) => {}
-                        Err(panic) => resume_unwind(panic),
+                    if let Ok(ControlFlow::Break(value)) = ended.unwrap_or_else(|panic| resume_unwind(panic))
+                    {
+                        return Ok(value);
                     }
                     if began.elapsed() >= LONGEST_PAUSE {
                         pause = PAUSE;

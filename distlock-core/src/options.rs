@@ -61,7 +61,7 @@ impl Wait {
 }
 
 /// The settings of one call.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Copy)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a setting of its own")]
 pub(crate) struct Options {
     pub(crate) ttl: Duration,
@@ -73,7 +73,7 @@ pub(crate) struct Options {
     /// How long the lease is kept even if the body ends earlier.
     pub(crate) at_least: Duration,
     /// How many owners may hold the key at a time.
-    pub(crate) permits: u8,
+    pub(crate) permits: usize,
     /// Whether the grant has a fencing token.
     pub(crate) fenced: bool,
     /// Whether the waiters of all processes take turns. If not, a waiter of the holder's runtime may take the
@@ -86,43 +86,27 @@ pub(crate) struct Options {
     pub(crate) once: Option<Duration>,
 }
 
-/// The kinds of locks, by the methods that ask for them: the settings that each excludes, and why.
-const KINDS: [(&str, &[&str], &str); 5] = [
-    ("lock_all", &["fair(false)"], "a waiter cannot take over one of several leases, which end together"),
-    ("run", &["once"], "it does not know whether the body has done its work, as `run_once` does"),
-    (
-        "lead",
-        &[
-            "lock_all",
-            "once",
-            "permits",
-            "at_least",
-            "renew(false)",
-            "fair(false)",
-            "on_lost(Finish)",
-            "release(Background)",
-        ],
-        "a leader keeps its one lease, stops when it is lost, and frees the key for whoever comes next",
-    ),
-    (
-        "permits",
-        &["fenced", "fair(false)"],
-        "waiters get permits in the order of their arrival, and a newer token would shut out the other holders",
-    ),
-    (
-        "once",
-        &[
-            "lock_all",
-            "permits",
-            "at_least",
-            "renew(false)",
-            "fair(false)",
-            "on_lost(Finish)",
-            "release(Background)",
-        ],
-        "one lease is renewed until the work is noted as done, and then ends",
-    ),
-];
+/// Why a kind of lock does not go with a setting. Both have the names of the methods that ask for them.
+fn conflict(kind: &str, setting: &str) -> Option<&'static str> {
+    Some(match (kind, setting) {
+        ("lock_all", "fair(false)") => "a waiter cannot take over one of several leases, which end together",
+        ("run", "once") => "it does not know whether the body has done its work, as `run_once` does",
+        ("permits", "fenced" | "fair(false)") => {
+            "waiters get permits in the order of their arrival, and a newer token would shut out the other holders"
+        }
+        (_, "fenced") | ("once", "once") => return None,
+        ("lead", _) => {
+            "a leader keeps its one lease, stops when it is lost, and frees the key for whoever comes next"
+        }
+        ("once", _) => "one lease is renewed until the work is noted as done, and then ends",
+        _ => return None,
+    })
+}
+
+/// The error of a call that cannot work as it is written.
+pub(crate) fn misuse(key: &str, reason: impl Into<String>) -> LockError {
+    LockError::Config { key: key.to_owned(), reason: reason.into() }
+}
 
 impl Options {
     /// The settings that make a kind, or that a kind excludes.
@@ -138,19 +122,16 @@ impl Options {
             ("on_lost(Finish)", self.on_lost == OnLost::Finish),
             ("release(Background)", self.release == Release::Background),
         ];
-        all.into_iter().filter(|(_, is_set)| *is_set).map(|(setting, _)| setting)
+        all.into_iter().filter_map(|(setting, is_set)| is_set.then_some(setting))
     }
 
     /// # Errors
     /// [`LockError::Config`] if these options have a setting that the kind excludes.
     pub(crate) fn check_kind(&self, key: &str, kind: &str) -> Result<(), LockError> {
-        let excluded = KINDS.iter().filter(|(name, ..)| *name == kind);
-        for (setting, (_, excluded, why)) in
-            excluded.flat_map(|kind| self.special().map(move |one| (one, kind)))
-        {
-            if excluded.contains(&setting) {
+        for setting in self.special() {
+            if let Some(why) = conflict(kind, setting) {
                 let reason = format!("`{kind}` does not go with `{setting}`: {why}; leave `{setting}` out");
-                return Err(LockError::Config { key: key.to_owned(), reason });
+                return Err(misuse(key, reason));
             }
         }
         Ok(())
@@ -213,18 +194,16 @@ impl Options {
             );
             return Err(invalid(Setting::AtLeast, self.at_least, reason));
         }
-        if self.permits == 1 {
-            return Ok(());
+        match self.permits {
+            1 => Ok(()),
+            2..=MAX_PERMITS if grants_permits => Ok(()),
+            2..=MAX_PERMITS => Err(misuse(
+                key,
+                "a quorum, or a store of your own that has no permits, gives a key to one holder at a time; leave \
+                 out `permits`, or use one server, a cluster or the store in memory",
+            )),
+            _ => Err(misuse(key, "`permits` is a number from 1 to 64")),
         }
-        let reason = if !(1..=MAX_PERMITS).contains(&usize::from(self.permits)) {
-            "`permits` is a number from 1 to 64"
-        } else if !grants_permits {
-            "a quorum, or a store of your own that has no permits, gives a key to one holder at a time; leave out \
-             `permits`, or use one server, a cluster or the store in memory"
-        } else {
-            return Ok(());
-        };
-        Err(LockError::Config { key: key.to_owned(), reason: reason.to_owned() })
     }
 }
 

@@ -2,24 +2,22 @@
 
 use std::{
     future::{Future, ready},
-    slice,
     time::{Duration, Instant},
 };
 
 use futures_util::future::Either;
 
 use crate::{
-    acquire::{Call, acquire_all},
+    acquire::Call,
     blocking,
     clock::Moment,
     error::LockError,
     events::AcquireReport,
     guard::{LockGuard, call_chain, once},
-    keeper::Keeper,
     key::{Key, NO_TEMPLATE},
     limits::MOST_KEYS,
     manager::LockManager,
-    options::{OnLost, Options, Release, Wait},
+    options::{OnLost, Options, Release, Wait, misuse},
 };
 
 impl LockManager {
@@ -41,7 +39,8 @@ impl LockManager {
     pub fn lock(&self, key: impl Into<String>) -> LockRequest {
         LockRequest {
             manager: self.clone(),
-            keys: Keys::One(key.into()),
+            name: key.into(),
+            several: Box::default(),
             template: NO_TEMPLATE,
             options: Options::new(self.ttl()),
         }
@@ -75,8 +74,11 @@ impl LockManager {
     /// # runtime.block_on(example()).unwrap();
     /// ```
     pub fn lock_all(&self, keys: impl IntoIterator<Item = impl Into<String>>) -> LockRequest {
-        let mut request = self.lock("");
-        request.keys = Keys::Several(keys.into_iter().map(Into::into).collect());
+        let mut names: Vec<String> = keys.into_iter().map(Into::into).collect();
+        let mut request = self.lock(names.first().cloned().unwrap_or_default());
+        names.sort_unstable();
+        names.dedup();
+        request.several = names.into();
         request.options.has_several_keys = true;
         request
     }
@@ -90,31 +92,12 @@ impl LockManager {
 #[derive(Debug, Clone)]
 pub struct LockRequest {
     manager: LockManager,
-    keys: Keys,
+    /// The key as the caller wrote it. Of several keys the first, which an error names that is about them all.
+    pub(crate) name: String,
+    /// The keys of [`lock_all`](LockManager::lock_all), in the order in which they are taken.
+    several: Box<[String]>,
     template: &'static str,
-    options: Options,
-}
-
-/// The keys of a request, as the caller wrote them.
-#[derive(Debug, Clone)]
-enum Keys {
-    One(String),
-    /// Of [`lock_all`](LockManager::lock_all).
-    Several(Box<[String]>),
-}
-
-impl Keys {
-    fn names(&self) -> &[String] {
-        match self {
-            Self::One(name) => slice::from_ref(name),
-            Self::Several(names) => names,
-        }
-    }
-
-    /// The key that an error names which is about all of them.
-    fn first(&self) -> &str {
-        self.names().first().map_or("", String::as_str)
-    }
+    pub(crate) options: Options,
 }
 
 impl LockRequest {
@@ -287,7 +270,7 @@ impl LockRequest {
     /// # runtime.block_on(example()).unwrap();
     /// ```
     pub fn permits(mut self, permits: usize) -> Self {
-        self.options.permits = u8::try_from(permits).unwrap_or(u8::MAX);
+        self.options.permits = permits;
         self
     }
 
@@ -482,51 +465,60 @@ impl LockRequest {
         self.acquiring().await
     }
 
-    /// # Errors
-    /// As [`Options::check_kind`].
-    pub(crate) fn check_kind(&self, kind: &str) -> Result<(), LockError> {
-        self.options.check_kind(self.keys.first(), kind)
-    }
-
     /// The future of [`acquire`](Self::acquire), in less than half the size for each task that waits: an
     /// `async fn` keeps the request as its argument, as a local, and in parts.
-    fn acquiring(self) -> impl Future<Output = Result<LockGuard, LockError>> {
-        let Self { manager, keys, template, mut options } = self;
+    #[expect(clippy::manual_async_fn, reason = "the size of the future")]
+    fn acquiring(mut self) -> impl Future<Output = Result<LockGuard, LockError>> {
         async move {
-            let started = Moment::now();
-            let key = match &keys {
-                Keys::One(key) => key,
-                // Boxed, so that a call for one key stays small.
-                Keys::Several(keys) => {
-                    return Box::pin(acquire_several(&manager, keys, template, options, started)).await;
-                }
+            let now = Moment::now();
+            let report = {
+                let names = if self.several.is_empty() { &self.name } else { &self.several.join(", ") };
+                AcquireReport::begin(names, self.template, self.options.wait)
             };
-            let report = AcquireReport::begin(key, template, options.wait);
-            let prepared = prepare(&manager, key, template, &mut options);
-            let (key, keeper) = prepared.inspect_err(|error| report.refused(error, template, started.at))?;
-            let under_way = manager.shared().begin_call();
-            if options.once.is_some() {
-                // Boxed, so that the usual call stays small.
-                let refused = Box::pin(once::refuse_done(&*manager.shared().store, &key)).await;
-                refused.inspect_err(|error| report.refused(error, template, started.at))?;
+            let guard =
+                self.call(now).await.inspect_err(|error| report.refused(error, self.template, now.at))?;
+            for lease in guard.leases() {
+                lease.hand_out();
+                report.granted(&lease.key, lease.span(), now.at);
             }
-            let call = Call { keeper: &keeper, key: &key, options: &options, started };
-            // Inlined: an async function of its own would store and copy these futures once more.
-            let lease = match options.wait {
-                Wait::No => call.once().await,
-                wait => call.until(wait.deadline(started.at)).await,
-            };
-            // By `call`: the future would keep `started` beside it.
-            let lease = lease.inspect_err(|error| report.refused(error, template, call.started.at))?;
-            drop(under_way);
-            let started = call.started.at;
-            report.granted(&key, lease.span(), started);
-            let guard = LockGuard::new(lease, keeper);
-            if options.once.is_none() {
+            if self.options.once.is_none() {
                 return Ok(guard);
             }
-            Box::pin(guard.unless_done(options.wait.deadline(started))).await
+            Box::pin(guard.unless_done(self.options.wait.deadline(now.at))).await
         }
+    }
+
+    /// Checks the request, and asks for its keys. What few calls need is boxed, so that the others stay small.
+    async fn call(&mut self, now: Moment) -> Result<LockGuard, LockError> {
+        if self.options.has_several_keys && self.several.is_empty() {
+            return Err(misuse("", "no key is given; name one at least"));
+        }
+        let key = self.key(&self.name)?;
+        let Self { manager, name, options, .. } = self;
+        options.check(name, manager.grant_delay(), manager.shared().store.grants_permits())?;
+        let keeper = manager.keeper().map_err(|error| misuse(name, error.to_string()))?;
+        let _under_way = keeper.shared().begin_call();
+        let call = Call { keeper: &keeper, key: &key, options: &self.options, began: now.at, started: now };
+        if self.several.len() > MOST_KEYS {
+            return Err(misuse(&self.name, "a call locks at most 64 keys; lock what they have in common"));
+        }
+        if self.options.has_several_keys {
+            let keys = self.several.iter().map(|name| self.key(name)).collect::<Result<_, _>>()?;
+            return Box::pin(call.acquire_all(keys)).await;
+        }
+        if self.options.once.is_some() {
+            Box::pin(once::refuse_done(&*keeper.shared().store, &key)).await?;
+        }
+        call.acquire(self.options.wait).await
+    }
+
+    /// Checks a key, and that the running call chain does not hold it.
+    fn key(&self, name: &str) -> Result<Key, LockError> {
+        let key = self.manager.key(name)?.with_template(self.template).with_permits(self.options.permits);
+        if call_chain::holds(self.manager.shared(), &key) {
+            return Err(LockError::Reentrant { key: name.to_owned() });
+        }
+        Ok(key)
     }
 
     /// Acquires the lock as [`acquire`](Self::acquire) does, and blocks the thread meanwhile: for threads
@@ -556,11 +548,9 @@ impl LockRequest {
     #[track_caller]
     pub fn blocking_acquire(self) -> Result<LockGuard, LockError> {
         // The task that acquires does not know that its caller is inside of a body, by `block_in_place`.
-        for name in self.keys.names() {
-            if let Ok(key) = self.manager.key(name)
-                && call_chain::holds(self.manager.shared(), &key)
-            {
-                return Err(LockError::Reentrant { key: name.clone() });
+        for name in self.several.iter().chain([&self.name]) {
+            if let Err(error @ LockError::Reentrant { .. }) = self.key(name) {
+                return Err(error);
             }
         }
         let started = Instant::now();
@@ -574,7 +564,7 @@ impl LockRequest {
         };
         blocking::block_on(self.manager.runtime(), acquire).unwrap_or_else(|error| {
             let reason = format!("no background thread can be started for a blocking acquire: {error}");
-            Err(LockError::Config { key: self.keys.first().to_owned(), reason })
+            Err(misuse(&self.name, reason))
         })
     }
 
@@ -631,7 +621,9 @@ impl LockRequest {
     /// # runtime.block_on(example()).unwrap();
     /// ```
     pub async fn run<F: Future>(self, body: F) -> Result<F::Output, LockError> {
-        self.check_kind("run")?;
+        if self.options.once.is_some() {
+            self.options.check_kind(&self.name, "run")?;
+        }
         let guard = self.acquiring().await?;
         let value = guard.run(body).await;
         guard.finish().await;
@@ -653,61 +645,14 @@ impl LockRequest {
         body: impl Future<Output = Result<T, E>>,
     ) -> Result<Result<T, E>, LockError> {
         if self.options.once.is_none() {
-            let reason = "`run_once` does not know for how long the work is done; call `once`".to_owned();
-            return Err(LockError::Config { key: self.keys.first().to_owned(), reason });
+            let reason = "`run_once` does not know for how long the work is done; call `once`";
+            return Err(misuse(&self.name, reason));
         }
         let guard = self.acquiring().await?;
         let value = guard.run(body).await;
         guard.finish_once(matches!(value, Ok(Ok(_))).then(String::new)).await;
         value
     }
-}
-
-/// Checks a request for a key, before anything is sent.
-fn prepare(
-    manager: &LockManager,
-    name: &str,
-    template: &'static str,
-    options: &mut Options,
-) -> Result<(Key, Keeper), LockError> {
-    let key = manager.key(name)?.with_template(template).with_permits(options.permits.into());
-    options.check(name, manager.grant_delay(), manager.shared().store.grants_permits())?;
-    if call_chain::holds(manager.shared(), &key) {
-        return Err(LockError::Reentrant { key: name.to_owned() });
-    }
-    let keeper = manager
-        .keeper()
-        .map_err(|error| LockError::Config { key: name.to_owned(), reason: error.to_string() })?;
-    Ok((key, keeper))
-}
-
-/// The future of [`acquire`](LockRequest::acquire) for the keys of [`lock_all`](LockManager::lock_all).
-async fn acquire_several(
-    manager: &LockManager,
-    names: &[String],
-    template: &'static str,
-    mut options: Options,
-    started: Moment,
-) -> Result<LockGuard, LockError> {
-    let report = AcquireReport::begin(&names.join(", "), template, options.wait);
-    let guard = async {
-        let keys = names.iter().map(|name| prepare(manager, name, template, &mut options));
-        let mut keys = keys.collect::<Result<Vec<_>, _>>()?;
-        keys.sort_unstable_by(|(one, _), (other, _)| one.as_str().cmp(other.as_str()));
-        keys.dedup_by(|(one, _), (other, _)| one == other);
-        let first = names.first().map_or("", String::as_str);
-        let wrong = |reason: &str| LockError::Config { key: first.to_owned(), reason: reason.to_owned() };
-        if keys.len() > MOST_KEYS {
-            return Err(wrong("a call locks at most 64 keys; lock what they have in common"));
-        }
-        let _under_way = manager.shared().begin_call();
-        acquire_all(&keys, &options, started)
-            .await?
-            .ok_or_else(|| wrong("no key is given; name one at least"))
-    };
-    let guard = guard.await.inspect_err(|error| report.refused(error, template, started.at))?;
-    guard.leases().for_each(|lease| report.granted(&lease.key, lease.span(), started.at));
-    Ok(guard)
 }
 
 /// Acquires a lock for the attribute, whose request may have found no manager.

@@ -27,11 +27,12 @@ use tokio::time::{Instant, timeout_at};
 use crate::{
     clock::Moment,
     error::{LockError, StoreError},
+    guard::LockGuard,
     holder::HolderKind,
     keeper::Keeper,
     key::Key,
     lease::Lease,
-    options::Options,
+    options::{Options, Wait},
     store::retry::send_with_retries,
     wait_queue::{QueuePlace, SeenHolder},
 };
@@ -42,7 +43,6 @@ mod several;
 
 use ask::{Mode, Outcome, OwnerOfCall, admit};
 use contender::{Contender, QueuedCall};
-pub(crate) use several::acquire_all;
 
 /// The lease, or `None` if another owner holds the key.
 type Answer = Result<Option<Arc<Lease>>, StoreError>;
@@ -56,10 +56,21 @@ pub(crate) struct Call<'a> {
     pub(crate) key: &'a Key,
     pub(crate) options: &'a Options,
     /// When the call began. Its deadline is counted from here.
+    pub(crate) began: Instant,
+    /// When it has come to this key. Its rank among waiters, and a lease that it gets at once, count from here.
     pub(crate) started: Moment,
 }
 
 impl Call<'_> {
+    /// Asks for the key, and waits for it so long.
+    pub(crate) async fn acquire(&self, wait: Wait) -> Result<LockGuard, LockError> {
+        let lease = match wait {
+            Wait::No => self.once().await,
+            wait => self.until(wait.deadline(self.began)).await,
+        };
+        Ok(LockGuard::new(lease?, self.keeper.clone()))
+    }
+
     /// Asks once, and never sleeps.
     pub(crate) async fn once(&self) -> Result<Arc<Lease>, LockError> {
         // A call without `wait` must not overtake the waiters of this runtime, even if the key is free.
@@ -187,7 +198,7 @@ impl Call<'_> {
         if let Some(holder) = &mut holder {
             holder.remaining = remaining;
         }
-        let (key, waited) = (self.key.name().to_owned(), self.started.at.elapsed());
+        let (key, waited) = (self.key.name().to_owned(), self.began.elapsed());
         LockError::Busy { key, waited, remaining, holder }
     }
 

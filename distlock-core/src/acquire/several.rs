@@ -4,9 +4,7 @@
 //! it, and waits for it in its queue. So a call waits only for a key above all that it holds, and two calls
 //! cannot wait for each other.
 
-use std::{future::pending, pin::pin, time::Duration};
-
-use futures_util::future::{Either, join_all, select};
+use futures_util::future::{OptionFuture, join_all};
 use tokio::time::Instant;
 
 use super::Call;
@@ -14,91 +12,64 @@ use crate::{
     clock::Moment,
     error::LockError,
     guard::LockGuard,
-    keeper::Keeper,
     key::Key,
     options::{Options, Wait},
 };
 
-/// Acquires the keys, which are sorted and differ. Answers `None` if there is none.
-///
-/// # Cancel safety
-/// As [`Call`], for each key. A key that was granted has a guard, whose drop releases it.
-pub(crate) async fn acquire_all(
-    keys: &[(Key, Keeper)],
-    options: &Options,
-    started: Moment,
-) -> Result<Option<LockGuard>, LockError> {
-    // A key that is given back because another one is held is free at once.
-    let last = Options { at_least: Duration::ZERO, ..options.clone() };
-    // The last key is granted last. If time is to end the lock, it ends this lease, and counts from its
-    // grant.
-    let lower = Options { renew: true, max_hold: None, ..last.clone() };
-    let acquire = |at: usize, wait: Wait| {
-        let (key, keeper) = &keys[at];
-        let options = if at + 1 == keys.len() { &last } else { &lower };
-        async move {
-            // A lease counts from its own question.
-            let call = Call { keeper, key, options, started: Moment::now() };
-            let lease = match wait {
-                Wait::No => call.once().await,
-                wait => call.until(wait.deadline(started.at)).await,
-            };
-            lease.map(|lease| LockGuard::new(lease, keeper.clone()))
-        }
-    };
-    let (mut held, mut next) = (None::<LockGuard>, 0);
-    while next < keys.len() {
-        let mut refusal = None;
-        for answer in join_all((next..keys.len()).map(|at| acquire(at, Wait::No))).await {
-            match answer {
-                Ok(guard) if refusal.is_none() => (held, next) = (Some(guard.above(held)), next + 1),
-                Ok(guard) => guard.let_go(Moment::now()),
-                Err(error) => refusal = refusal.or(Some(error)),
-            }
-        }
-        let Some(refusal) = refusal else { break };
-        let answer = if options.wait.deadline(started.at).is_some_and(|end| Instant::now() >= end) {
-            Some(Err(refusal))
-        } else {
-            let lost = async {
-                match &held {
-                    Some(held) => held.lost().await,
-                    None => pending().await,
+impl Call<'_> {
+    /// Acquires these keys in place of the call's own. They are sorted and differ, and there is one at least.
+    ///
+    /// # Cancel safety
+    /// As [`Call`], for each key. A key that was granted has a guard, whose drop releases it.
+    pub(crate) async fn acquire_all(&self, keys: Vec<Key>) -> Result<LockGuard, LockError> {
+        loop {
+            let mut held = None;
+            let has_all = self.take_in_order(&keys, &mut held).await;
+            if let Some(guard) = held {
+                if let Ok(true) = has_all {
+                    return Ok(guard);
                 }
-            };
-            match select(pin!(lost), pin!(acquire(next, options.wait))).await {
-                Either::Left(_) => None,
-                Either::Right((answer, _)) => Some(answer),
+                guard.let_go();
             }
+            has_all?;
+        }
+    }
+
+    /// Adds the keys to what is `held`. Returns false if one was lost while the call waited for another.
+    async fn take_in_order(&self, keys: &[Key], held: &mut Option<LockGuard>) -> Result<bool, LockError> {
+        // The last key is granted last. If time is to end the lock, it ends that lease, and counts from its grant.
+        let lower = &Options { renew: true, max_hold: None, ..*self.options };
+        let acquire = |at: usize, wait| async move {
+            let options = if at + 1 == keys.len() { self.options } else { lower };
+            Call { key: &keys[at], options, started: Moment::now(), ..*self }.acquire(wait).await
         };
-        let error = match answer {
-            Some(Ok(guard)) => {
-                let guard = guard.above(held.take());
-                // Nobody was told of a loss if the host or the runtime stood still.
-                if guard.is_held() {
-                    (held, next) = (Some(guard), next + 1);
-                    continue;
+        let (wait, mut next) = (self.options.wait, 0);
+        loop {
+            let mut refusal = None;
+            for answer in join_all((next..keys.len()).map(|at| acquire(at, Wait::No))).await {
+                match answer {
+                    Ok(guard) if refusal.is_none() => {
+                        guard.add_to(held);
+                        next += 1;
+                    }
+                    Ok(guard) => guard.let_go(),
+                    Err(error) => refusal = refusal.or(Some(error)),
                 }
-                guard.let_go(Moment::now());
-                None
             }
-            Some(Err(error)) => Some(error),
-            None => None,
-        };
-        if let Some(held) = held.take() {
-            held.let_go(Moment::now());
-        }
-        if let Some(mut error) = error {
-            if let LockError::Busy { waited, .. } = &mut error {
-                *waited = started.at.elapsed();
+            let Some(refusal) = refusal else { return Ok(true) };
+            if wait.deadline(self.began).is_some_and(|end| Instant::now() >= end) {
+                return Err(refusal);
             }
-            return Err(error);
+            let guard = tokio::select! {
+                biased;
+                Some(_) = OptionFuture::from(held.as_ref().map(LockGuard::lost)) => return Ok(false),
+                guard = acquire(next, wait) => guard?,
+            };
+            // Nobody was told of a loss if the host or the runtime stood still.
+            if !guard.add_to(held).is_held() {
+                return Ok(false);
+            }
+            next += 1;
         }
-        // A key was lost meanwhile.
-        next = 0;
     }
-    if let Some(held) = &held {
-        held.leases().for_each(|lease| lease.set_at_least(options.at_least));
-    }
-    Ok(held)
 }

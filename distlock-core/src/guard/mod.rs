@@ -72,12 +72,12 @@ impl LockGuard {
     }
 
     /// Joins this guard with those of the keys that the same call was granted before.
-    pub(crate) fn above(mut self, below: Option<Self>) -> Self {
-        if let Some(below) = &below {
-            below.lease.set_above(&self.lease);
+    pub(crate) fn add_to(mut self, held: &mut Option<Self>) -> &Self {
+        if let Some(below) = held.take() {
+            let _ = below.lease.above.set(Arc::clone(&self.lease));
+            self.below = Some(Box::new(below));
         }
-        self.below = below.map(Box::new);
-        self
+        held.insert(self)
     }
 
     /// The leases of all keys, the latest first.
@@ -214,9 +214,13 @@ impl LockGuard {
     /// # runtime.block_on(example()).unwrap();
     /// ```
     pub fn health(&self) -> LeaseHealth {
-        let now = Moment::now();
-        let below = self.leases().skip(1).map(|lease| lease.health(now));
-        below.fold(self.lease.health(now), LeaseHealth::worse)
+        let mut worst = self.lease.health(Moment::now());
+        if let Some(below) = self.below.as_deref().map(Self::health) {
+            worst.margin = worst.margin.min(below.margin);
+            worst.longest_pause = worst.longest_pause.max(below.longest_pause);
+            worst.drift = worst.drift.or(below.drift);
+        }
+        worst
     }
 
     /// Waits until the lease is lost, and returns the reason: at once if the lease is lost already, and never

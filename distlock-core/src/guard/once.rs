@@ -9,8 +9,8 @@ use crate::{
     backoff::Backoff,
     error::{LockError, LostReason, StoreError},
     events,
-    holder::HolderId,
     key::Key,
+    lease::Lease,
     store::{Done, Store, StoreFuture, retry::send_with_retries},
 };
 
@@ -39,13 +39,11 @@ impl LockGuard {
     /// The order matters: whoever only reads first and acquires then may find a key that was done in between.
     pub(crate) async fn unless_done(self, deadline: Option<Instant>) -> Result<Self, LockError> {
         let key = &self.lease.key;
-        match undone(key, self.insist(deadline, || self.keeper.shared().store.done(key)).await) {
-            Ok(()) => Ok(self),
-            Err(refusal) => {
-                self.finish().await;
-                Err(refusal)
-            }
+        if let Err(refusal) = undone(key, self.insist(deadline, |store| store.done(key)).await) {
+            self.finish().await;
+            return Err(refusal);
         }
+        Ok(self)
     }
 
     /// Notes that the work is done, with its result, if the request has asked for that. The lease is renewed until the
@@ -54,27 +52,22 @@ impl LockGuard {
     /// # Errors
     /// If the store did not confirm it. The work may be done again then.
     pub(super) async fn mark_done(&self, result: &str) -> Result<(), LockError> {
-        let (store, lease) = (&self.keeper.shared().store, &self.lease);
-        let Some(lasts) = lease.once else { return Ok(()) };
-        let mark = || store.mark_done(&lease.key, &lease.owner, lease.ttl, lasts, result);
-        let marked = match lease.check() {
-            Ok(()) => {
-                let marked = self.insist(Instant::now().checked_add(lease.ttl), mark).await;
-                marked.map_err(|error| error.for_key(lease.key.name()))
+        let lease @ Lease { key, owner, ttl, once: Some(lasts), .. } = &*self.lease else { return Ok(()) };
+        let marked = async {
+            lease.check()?;
+            let deadline = Some(Instant::now() + *ttl);
+            let marked =
+                self.insist(deadline, |store| store.mark_done(key, owner, *ttl, *lasts, result)).await;
+            if marked.map_err(|error| error.for_key(key.name()))? {
+                return Ok(());
             }
-            Err(lost) => Err(lost),
-        };
-        let error = match marked {
-            Ok(true) => return Ok(()),
             // An earlier sending may have noted it before the lease was over.
-            Ok(false) => match store.done(&lease.key).await {
-                Ok(Some(done)) if done.holder.id() == Some(HolderId::from(&lease.owner)) => return Ok(()),
-                _ => lease.lost_error(LostReason::NotOwner),
-            },
-            Err(error) => error,
+            match self.keeper.shared().store.done(key).await {
+                Ok(Some(done)) if done.holder.id() == Some(owner.into()) => Ok(()),
+                _ => Err(lease.lost_error(LostReason::NotOwner)),
+            }
         };
-        events::not_marked(&lease.key, &error);
-        Err(error)
+        marked.await.inspect_err(|error| events::not_marked(key, error))
     }
 
     /// Ends the lock of a body that has returned. Its work is done if there is a result to keep, which may be empty.
@@ -91,11 +84,11 @@ impl LockGuard {
     async fn insist<T>(
         &self,
         deadline: Option<Instant>,
-        send: impl Fn() -> StoreFuture<T>,
+        send: impl Fn(&dyn Store) -> StoreFuture<T>,
     ) -> Result<T, StoreError> {
         let mut pauses = Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
         loop {
-            match send_with_retries(&send).await.0 {
+            match send_with_retries(|| send(&*self.keeper.shared().store)).await.0 {
                 Err(error)
                     if error.is_transient()
                         && self.is_held()

@@ -47,15 +47,10 @@ impl LockGuard {
             let (this, below) = Box::pin(join(self.release(), below.release())).await;
             return this.and(below);
         }
-        if self.lease.once.is_some() {
-            let marked = Box::pin(self.mark_done("")).await;
-            let now = Moment::now();
-            let status = self.lease.status(now);
-            return marked.and(self.release_at(now, status).await);
-        }
+        let marked = if self.lease.once.is_some() { Box::pin(self.mark_done("")).await } else { Ok(()) };
         let now = Moment::now();
         let status = self.lease.status(now);
-        self.release_at(now, status).await
+        marked.and(self.release_at(now, status).await)
     }
 
     /// Releases the lock, whose lease has this status at `now`.
@@ -115,7 +110,7 @@ impl LockGuard {
             return;
         }
         if self.lease.release == Release::Background {
-            self.let_go(now);
+            self.let_go();
             return;
         }
         let (shared, key) = (Arc::clone(self.keeper.shared()), self.lease.key.clone());
@@ -135,11 +130,11 @@ impl LockGuard {
     }
 
     /// Sends the release before every later command of this runtime, and leaves its answer to the keeper.
-    pub(crate) fn let_go(mut self, now: Moment) {
+    pub(crate) fn let_go(mut self) {
         let below = self.below.take();
-        let _ = catch_unwind(AssertUnwindSafe(|| self.release_in_background(now)));
+        let _ = catch_unwind(AssertUnwindSafe(|| self.release_in_background(Moment::now())));
         if let Some(below) = below {
-            below.let_go(now);
+            below.let_go();
         }
     }
 

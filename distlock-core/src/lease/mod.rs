@@ -10,7 +10,7 @@
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{
-        Arc, MutexGuard,
+        Arc, MutexGuard, OnceLock,
         atomic::{AtomicBool, AtomicU32, Ordering},
     },
     time::Duration,
@@ -59,6 +59,10 @@ pub(crate) struct Lease {
     /// See [`Life::lost_question`].
     pub(crate) lost_question: bool,
     granted: Moment,
+    /// The next lease of a call for several keys, which learns of the loss of this one.
+    pub(crate) above: OnceLock<Arc<Lease>>,
+    at_least: Duration,
+    is_handed_out: AtomicBool,
     /// See [`LeaseHealth::drift`].
     drift: Option<f64>,
     /// How long the lease may be held in all, counted from the grant.
@@ -87,16 +91,12 @@ struct LeaseState {
     /// When the store's counter of a fenced lease was last told to last. Set by the grant and by
     /// [`Lease::fence_to_keep`].
     fence_kept: Instant,
-    /// How long the key stays taken at the least, counted from the grant; zero for no such time.
-    at_least: Duration,
     /// The least that was left of the validity when a renewal was confirmed. Each confirmation lowers it.
     least_margin: Duration,
     /// The longest pause that was seen. A poll of a body and the keeper raise it.
     longest_pause: Duration,
     /// Whether the keeper renews the lease for as long as it is held.
     renews: bool,
-    /// The next lease of a call for several keys, which learns of the loss of this one.
-    above: Option<Arc<Lease>>,
     /// Why the lease was lost. Set once, never cleared.
     lost: Option<LostReason>,
     /// The loss was reported, or the guard has ended. Set by `take_loss`, never cleared.
@@ -141,6 +141,9 @@ impl Lease {
             once: options.once,
             lost_question: grant.lost_question,
             granted: heard,
+            above: OnceLock::new(),
+            at_least: options.at_least,
+            is_handed_out: AtomicBool::new(false),
             drift: grant.drift,
             max_hold: options.max_hold,
             released: AtomicBool::new(false),
@@ -154,11 +157,9 @@ impl Lease {
                 lasts,
                 valid: validity(lasts),
                 fence_kept: heard.at,
-                at_least: options.at_least,
                 least_margin: Duration::MAX,
                 longest_pause: Duration::ZERO,
                 renews: options.renew,
-                above: None,
                 lost: None,
                 is_loss_reported: false,
                 ended: None,
@@ -233,15 +234,9 @@ impl Lease {
     fn wake(&self) {
         // A waker that panics must not end the keeper's task, which calls this.
         let _ = catch_unwind(AssertUnwindSafe(|| self.is_lost.notify_waiters()));
-        let above = self.state().above.clone();
-        if let Some(above) = above {
+        if let Some(above) = self.above.get() {
             above.wake();
         }
-    }
-
-    /// Joins the lease with the next one of a call for several keys.
-    pub(crate) fn set_above(&self, above: &Arc<Self>) {
-        self.state().above = Some(Arc::clone(above));
     }
 
     /// Plans the loss of a lease that has no guard yet: it comes after the first poll of a body under the
@@ -279,17 +274,16 @@ impl Lease {
 
     /// Until when the key is to be kept for `at_least`; `None` if that time is over.
     pub(crate) fn keep_until(&self, now: Moment) -> Option<Instant> {
-        let at_least = self.state().at_least;
-        if at_least.is_zero() {
+        if self.at_least.is_zero() || !self.is_handed_out.load(Ordering::Relaxed) {
             return None;
         }
-        let rest = at_least.saturating_sub(now.since(self.granted));
+        let rest = self.at_least.saturating_sub(now.since(self.granted));
         (!rest.is_zero()).then(|| now.at + rest)
     }
 
-    /// Sets how long the key stays taken at the least, counted from the grant.
-    pub(crate) fn set_at_least(&self, at_least: Duration) {
-        self.state().at_least = at_least;
+    /// Lets `at_least` count. Until then a key is free at once that is given back because another one is held.
+    pub(crate) fn hand_out(&self) {
+        self.is_handed_out.store(true, Ordering::Relaxed);
     }
 
     /// The instant at which the lease is lost if nothing happens.

@@ -161,14 +161,3 @@ pub struct LeaseHealth {
     /// grant, and where the store's fencing tokens are not its server's clock, as on a quorum.
     pub drift: Option<f64>,
 }
-
-impl LeaseHealth {
-    /// The health of two leases that are held together.
-    pub(crate) fn worse(self, other: Self) -> Self {
-        Self {
-            margin: self.margin.min(other.margin),
-            longest_pause: self.longest_pause.max(other.longest_pause),
-            drift: self.drift.or(other.drift),
-        }
-    }
-}

@@ -47,16 +47,14 @@ impl Lease {
 
     fn renews_in(&self, state: &LeaseState) -> bool {
         // `max_hold` and `renew = false` end the last of several leases, and the others with it.
-        state.above.as_ref().is_none_or(|above| above.goes_on())
+        self.are_all_above_valid()
             // A store may hand a lease over that lasts for less than its ttl. It is renewed once even with
             // `renew = false`.
             && (state.renews || state.lasts < self.ttl)
     }
 
-    /// Whether the lease is valid, and all above it.
-    fn goes_on(&self) -> bool {
-        let above = self.state().above.clone();
-        self.status(Moment::now()).is_ok() && above.is_none_or(|above| above.goes_on())
+    fn are_all_above_valid(&self) -> bool {
+        self.above.get().is_none_or(|above| above.check().is_ok() && above.are_all_above_valid())
     }
 
     /// The fencing token whose counter is due to be told to last, if it is. The caller tells the store.
