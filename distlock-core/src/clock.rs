@@ -34,24 +34,39 @@ impl Moment {
     /// The time since an earlier moment, suspensions included; zero if that moment is not earlier.
     #[must_use]
     pub fn since(self, earlier: Self) -> Duration {
+        self.counted_from(earlier).saturating_duration_since(earlier.at)
+    }
+
+    /// What the monotonic clock would show if it had gone on in each suspension since an earlier moment.
+    #[inline]
+    pub(crate) fn counted_from(self, earlier: Self) -> Instant {
         let suspended = self.suspended.saturating_sub(earlier.suspended);
         // The two clocks are read one after the other. A difference this small is the time between the
         // readings.
-        let suspended = if suspended < Duration::from_millis(100) { Duration::ZERO } else { suspended };
-        self.at.saturating_duration_since(earlier.at) + suspended
+        if suspended < Duration::from_millis(100) { self.at } else { self.at + suspended }
     }
 }
 
 /// For how long the host has been suspended since it was started.
 #[cfg(any(target_os = "linux", target_os = "android"))]
 fn suspended() -> Duration {
-    use rustix::time::{ClockId, clock_gettime};
-    let read = |clock| Duration::try_from(clock_gettime(clock)).unwrap_or_default();
-    // A thread that is paused between the readings makes the result too small by the pause. In the earlier of
-    // two moments that ends a lease early. In the later one it matters only if the host was suspended as
-    // well.
-    let with_suspension = read(ClockId::Boottime);
-    with_suspension.saturating_sub(read(ClockId::Monotonic))
+    use std::cell::Cell;
+
+    use rustix::time::{ClockId, Nsecs, Secs, clock_gettime};
+    thread_local! {
+        /// The latest result, and the millisecond that it is of. A suspension would end that millisecond.
+        static LATEST: Cell<((Secs, Nsecs), Duration)> = const { Cell::new(((0, 0), Duration::ZERO)) };
+    }
+    let with_suspension = clock_gettime(ClockId::Boottime);
+    let millisecond = (with_suspension.tv_sec, with_suspension.tv_nsec / 1_000_000);
+    if LATEST.get().0 != millisecond {
+        // A thread that is paused between the readings makes the result too small by the pause. In the earlier of
+        // two moments that ends a lease early. In the later one it matters only if the host was suspended as
+        // well.
+        let suspended = with_suspension - clock_gettime(ClockId::Monotonic);
+        LATEST.set((millisecond, suspended.try_into().unwrap_or_default()));
+    }
+    LATEST.get().1
 }
 
 /// On other systems std does not tell suspensions.

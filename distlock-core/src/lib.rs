@@ -50,7 +50,7 @@
 //! - `clock`: points in time
 //! - `token`: owner tokens and fencing tokens
 //! - `seam`: chance, clocks, tasks and connections, where a simulation replaces them
-//! - `sync`: a mutex that stays usable after a panic
+//! - `sync`: a mutex that stays usable after a panic, a count that can be waited for
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![forbid(unsafe_code)]
 

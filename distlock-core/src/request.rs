@@ -479,7 +479,7 @@ impl LockRequest {
                 self.call(now).await.inspect_err(|error| report.refused(error, self.template, now.at))?;
             for lease in guard.leases() {
                 lease.hand_out();
-                report.granted(&lease.key, lease.span(), now.at);
+                report.granted(&lease.key, &lease.span, now.at);
             }
             if self.options.once.is_none() {
                 return Ok(guard);
@@ -497,7 +497,7 @@ impl LockRequest {
         let Self { manager, name, options, .. } = self;
         options.check(name, manager.grant_delay(), manager.shared().store.grants_permits())?;
         let keeper = manager.keeper().map_err(|error| misuse(name, error.to_string()))?;
-        let _under_way = keeper.shared().begin_call();
+        let _under_way = keeper.shared.calls.enter();
         let call = Call { keeper: &keeper, key: &key, options: &self.options, began: now.at, started: now };
         if self.several.len() > MOST_KEYS {
             return Err(misuse(&self.name, "a call locks at most 64 keys; lock what they have in common"));
@@ -507,7 +507,7 @@ impl LockRequest {
             return Box::pin(call.acquire_all(keys)).await;
         }
         if self.options.once.is_some() {
-            Box::pin(once::refuse_done(&*keeper.shared().store, &key)).await?;
+            Box::pin(once::refuse_done(&*keeper.shared.store, &key)).await?;
         }
         call.acquire(self.options.wait).await
     }

@@ -1,13 +1,13 @@
 //! One value per tokio runtime, dropped when its runtime ends.
 
-use std::sync::{Arc, MutexGuard, Weak};
+use std::sync::Arc;
 
 use tokio::{runtime::Handle, sync::oneshot};
 
 use crate::{
     error::{StoreError, StoreErrorKind},
     seam::{self, RuntimeId},
-    sync::Mutex,
+    sync::{Mutex, OnDrop},
 };
 
 /// One value for each tokio runtime that has used it.
@@ -20,7 +20,7 @@ pub(crate) struct PerRuntime<T> {
 struct Slot<T> {
     runtime: RuntimeId,
     value: T,
-    /// Its drop ends the slot's [`SlotOwner`] task.
+    /// Its drop ends the task that owns the slot.
     _end_owner: oneshot::Sender<()>,
 }
 
@@ -45,7 +45,7 @@ impl<T: Clone + Send + 'static> PerRuntime<T> {
             StoreError::new(StoreErrorKind::Refused, detail).with_source(error)
         })?;
         let id = RuntimeId::of(&runtime);
-        let mut values = self.values();
+        let mut values = self.values.lock();
         if let Some(slot) = values.iter().find(|slot| slot.runtime == id) {
             return Ok(slot.value.clone());
         }
@@ -54,7 +54,14 @@ impl<T: Clone + Send + 'static> PerRuntime<T> {
         values.push(Slot { runtime: id, value: value.clone(), _end_owner: end_owner });
         drop(values);
         // The task does nothing. The runtime drops it when it ends, and the task drops the value.
-        let owner = SlotOwner { values: Arc::downgrade(self), runtime: id };
+        let all = Arc::downgrade(self);
+        let owner = OnDrop(move || {
+            if let Some(all) = all.upgrade() {
+                let ended = all.values.lock().extract_if(.., |slot| slot.runtime == id).next();
+                // Outside the lock: dropping a value may run code that uses this list.
+                drop(ended);
+            }
+        });
         seam::spawn(&runtime, async move {
             let _owner = owner;
             let _ = end.await;
@@ -65,7 +72,7 @@ impl<T: Clone + Send + 'static> PerRuntime<T> {
     /// Replaces the current runtime's value if it has one that `is_stale`. Answers whether it had.
     pub(crate) fn replace_if(&self, is_stale: impl Fn(&T) -> bool, make: impl FnOnce() -> T) -> bool {
         let Ok(runtime) = RuntimeId::current() else { return false };
-        let mut values = self.values();
+        let mut values = self.values.lock();
         let slot = values.iter_mut().find(|slot| slot.runtime == runtime && is_stale(&slot.value));
         let stale = slot.map(|slot| std::mem::replace(&mut slot.value, make()));
         drop(values);
@@ -77,31 +84,11 @@ impl<T: Clone + Send + 'static> PerRuntime<T> {
     #[cfg(feature = "redis")]
     pub(crate) fn current(&self) -> Option<T> {
         let runtime = RuntimeId::current().ok()?;
-        self.values().iter().find(|slot| slot.runtime == runtime).map(|slot| slot.value.clone())
+        self.values.lock().iter().find(|slot| slot.runtime == runtime).map(|slot| slot.value.clone())
     }
 
     /// The values of all runtimes.
     pub(crate) fn all(&self) -> Vec<T> {
-        self.values().iter().map(|slot| slot.value.clone()).collect()
-    }
-
-    fn values(&self) -> MutexGuard<'_, Vec<Slot<T>>> {
-        self.values.lock()
-    }
-}
-
-/// Lives in a task of the runtime. Its drop removes the runtime's value.
-struct SlotOwner<T: Clone + Send + 'static> {
-    values: Weak<PerRuntime<T>>,
-    runtime: RuntimeId,
-}
-
-impl<T: Clone + Send + 'static> Drop for SlotOwner<T> {
-    fn drop(&mut self) {
-        if let Some(values) = self.values.upgrade() {
-            let ended: Vec<_> = values.values().extract_if(.., |slot| slot.runtime == self.runtime).collect();
-            // Outside the lock: dropping a value may run code that uses this list.
-            drop(ended);
-        }
+        self.values.lock().iter().map(|slot| slot.value.clone()).collect()
     }
 }

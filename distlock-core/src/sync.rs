@@ -1,6 +1,11 @@
-//! A mutex that stays usable after a panic.
+//! A mutex that stays usable after a panic, a count that can be waited for, and work that a drop does.
 
-use std::sync::{self, MutexGuard, PoisonError};
+use std::sync::{
+    self, MutexGuard, PoisonError,
+    atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst},
+};
+
+use tokio::sync::Notify;
 
 /// A mutex without poisoning: no critical section of this crate leaves its data half changed where it can
 /// panic, and a panic of one task must not end the locks of all others.
@@ -14,5 +19,59 @@ impl<T> Mutex<T> {
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, T> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Counts what is under way, for those who wait until nothing is.
+#[derive(Default)]
+pub(crate) struct Count {
+    number: AtomicUsize,
+    /// Only the end of a manager waits. Until then, an end costs no notification.
+    is_awaited: AtomicBool,
+    none: Notify,
+}
+
+impl Count {
+    pub(crate) fn number(&self) -> usize {
+        self.number.load(SeqCst)
+    }
+
+    pub(crate) fn begin(&self) {
+        self.number.fetch_add(1, SeqCst);
+    }
+
+    pub(crate) fn end(&self) {
+        // These operations have one order for all threads. So either this thread sees that a task waits, or that
+        // task sees the new number.
+        if self.number.fetch_sub(1, SeqCst) == 1 && self.is_awaited.load(SeqCst) {
+            self.none.notify_waiters();
+        }
+    }
+
+    /// Counts one until the value is dropped.
+    pub(crate) fn enter(&self) -> impl Sized {
+        self.begin();
+        OnDrop(|| self.end())
+    }
+
+    pub(crate) async fn wait_until_none(&self) {
+        self.is_awaited.store(true, SeqCst);
+        loop {
+            // Made before the number is read, so that it misses no notification.
+            let none = self.none.notified();
+            if self.number() == 0 {
+                return;
+            }
+            none.await;
+        }
+    }
+}
+
+/// Calls a function when it is dropped: at the end of its scope, or with a future that is dropped where it stands.
+pub(crate) struct OnDrop<F: FnMut()>(pub(crate) F);
+
+impl<F: FnMut()> Drop for OnDrop<F> {
+    fn drop(&mut self) {
+        self.0();
     }
 }

@@ -1,6 +1,6 @@
 //! How a checked request gets its lease: once, or in the queue until a deadline.
 //!
-//! - [`ask`](self::ask) is one question, which the keeper finishes even if its caller goes away.
+//! - [`Call::ask`] is one question, which the keeper finishes even if its caller goes away.
 //! - [`contender`] is the one waiter of a key in a runtime that asks the store.
 //! - [`several`] acquires several keys for one call.
 //!
@@ -19,33 +19,48 @@
 //! - While the call confirms a grant, the key is its own. The keeper releases it.
 //! - While it asks the store who holds the key, to name the holder in its error, nothing is left behind.
 
-use std::{future::Future, sync::Arc};
+use std::{future::poll_fn, sync::Arc, time::Duration};
 
-use futures_util::future::{Either, FutureExt};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 use crate::{
     clock::Moment,
-    error::{LockError, StoreError},
-    guard::LockGuard,
+    error::{LockError, StoreError, StoreErrorKind},
+    events,
+    guard::{LockGuard, call_chain},
     holder::HolderKind,
     keeper::Keeper,
     key::Key,
-    lease::Lease,
+    lease::{Action, Event, Lease, Life, Owner, Question},
     options::{Options, Wait},
-    store::retry::send_with_retries,
-    wait_queue::{QueuePlace, SeenHolder},
+    shared::Phase,
+    store::{
+        Acquired, Enqueue, HandOver,
+        retry::{Resending, send_with_retries},
+    },
+    wait_queue::SeenHolder,
 };
 
-mod ask;
 mod contender;
 mod several;
 
-use ask::{Mode, Outcome, OwnerOfCall, admit};
-use contender::{Contender, QueuedCall};
+/// For how long a call that waits tries again if grants come too late. A host or a server that stood still
+/// answers in time again soon. A network that is slower than the ttl never does.
+const LATE_GRANTS_BORNE_FOR: Duration = Duration::from_secs(10);
 
-/// The lease, or `None` if another owner holds the key.
-type Answer = Result<Option<Arc<Lease>>, StoreError>;
+type Answer = Result<Arc<Lease>, Refusal>;
+
+/// Why a question, or a whole call, has no lease.
+enum Refusal {
+    Busy(SeenHolder),
+    Failed(StoreError),
+}
+
+impl From<StoreError> for Refusal {
+    fn from(error: StoreError) -> Self {
+        Self::Failed(error)
+    }
+}
 
 /// A checked request on its way.
 ///
@@ -61,156 +76,214 @@ pub(crate) struct Call<'a> {
     pub(crate) started: Moment,
 }
 
-impl Call<'_> {
-    /// Asks for the key, and waits for it so long.
-    pub(crate) async fn acquire(&self, wait: Wait) -> Result<LockGuard, LockError> {
-        let lease = match wait {
-            Wait::No => self.once().await,
-            wait => self.until(wait.deadline(self.began)).await,
-        };
-        Ok(LockGuard::new(lease?, self.keeper.clone()))
-    }
+/// An owner of one call alone. Its drop leaves it to the keeper.
+struct OwnerOfCall<'a> {
+    call: &'a Call<'a>,
+    owner: Owner,
+}
 
-    /// Asks once, and never sleeps.
-    pub(crate) async fn once(&self) -> Result<Arc<Lease>, LockError> {
-        // A call without `wait` must not overtake the waiters of this runtime, even if the key is free.
-        if self.keeper.wait_queues().has_waiters(self.key) {
-            return Err(self.busy_error_from_store().await);
-        }
-        let mut asking = OwnerOfCall { call: self, owner: self.new_owner() };
-        match self.ask(&mut asking.owner, Mode::Once, self.started).await {
-            Ok(Outcome::Granted(lease)) => Ok(lease),
-            Ok(Outcome::Busy(seen)) => Err(self.busy(seen)),
-            Err(error) => Err(self.failed(error)),
-        }
-    }
-
-    /// Waits for the turn in the queue. The call then asks as the contender until the key is granted or the
-    /// deadline has come.
-    pub(crate) async fn until(&self, deadline: Option<Instant>) -> Result<Arc<Lease>, LockError> {
-        let queued = QueuedCall::join(self);
-        let immediate = queued.place.try_turn();
-        let is_immediate = immediate.is_some();
-        let (turn, now) = if let Some(turn) = immediate {
-            (turn, self.started)
-        } else {
-            let turn = before(deadline, queued.place.turn()).await;
-            let now = Moment::now();
-            let turn = turn.filter(|_| deadline.is_none_or(|deadline| now.at < deadline));
-            let Some(turn) = turn else { return Err(Box::pin(self.deadline_error(&queued.place)).await) };
-            (turn, now)
-        };
-        admit(self.keeper.shared()).map_err(|error| self.failed(error))?;
-        let mut contender = Contender::new(&queued, turn, now.at);
-        // The first call in the queue asks the store at once. The deadline does not cancel this acquire,
-        // because its answer says whether the key is held.
-        let asks_at_once = is_immediate && contender.due_at().is_none();
-        let first = if asks_at_once { Some(contender.ask_store(now).await) } else { None };
-        if let Some(Ok(Some(lease))) = first {
-            return Ok(lease);
-        }
-        // Boxed, so that the many calls that wait for their turn, and those for a free key, stay small.
-        Box::pin(self.contend(&queued.place, contender, first, deadline)).await
-    }
-
-    /// Asks as the contender until the key is granted or the deadline has come. `first` is the answer to a
-    /// question before.
-    async fn contend(
-        &self,
-        place: &QueuePlace<'_>,
-        mut contender: Contender<'_>,
-        mut first: Option<Answer>,
-        deadline: Option<Instant>,
-    ) -> Result<Arc<Lease>, LockError> {
-        // The latest error, and when the unbroken run of errors began.
-        let mut failing: Option<(Instant, StoreError)> = None;
-        loop {
-            let answer = if let Some(first) = first.take() {
-                Some(first)
-            } else {
-                if let Some(due_at) = contender.due_at() {
-                    match before(deadline, contender.wait_for_hand_over(due_at)).await {
-                        Some(Ok(Some(lease))) => return Ok(lease),
-                        Some(Ok(None)) => {}
-                        Some(Err(error)) => return Err(self.failed(error)),
-                        None => {
-                            return Err(match failing {
-                                Some((_, error)) => self.failed(error),
-                                None => self.deadline_error(place).await,
-                            });
-                        }
-                    }
-                }
-                before(deadline, contender.ask_store(Moment::now())).await
-            };
-            match answer {
-                Some(Ok(Some(lease))) => return Ok(lease),
-                Some(Ok(None)) => failing = None,
-                Some(Err(error)) => {
-                    let now = Instant::now();
-                    let since = failing.take().map_or(now, |(since, _)| since);
-                    if now - since >= error.is_borne_for(self.options.ttl) {
-                        return Err(self.failed(error));
-                    }
-                    failing = Some((since, error));
-                }
-                // The deadline came before the answer.
-                None => {
-                    if let Some((_, error)) = failing {
-                        return Err(self.failed(error));
-                    }
-                    let now = Moment::now();
-                    if place.was_busy_since(self.started.at) {
-                        return Err(self.busy(place.holder(now.at)));
-                    }
-                    // No answer has said yet whether the key is held. So the call waits for the first answer,
-                    // as without `wait`.
-                    let answer = contender.ask_store(now).await.map_err(|error| self.failed(error))?;
-                    return answer.ok_or_else(|| self.busy(place.holder(Instant::now())));
-                }
-            }
-        }
-    }
-
-    /// The error of a call whose deadline came before it could ask the store. Asks the store who holds the
-    /// key, unless this runtime knows that it is held: the store may be out of reach.
-    async fn deadline_error(&self, place: &QueuePlace<'_>) -> LockError {
-        if place.was_busy_since(self.started.at) || place.is_held_here() {
-            return self.busy(place.holder(Instant::now()));
-        }
-        self.busy_error_from_store().await
-    }
-
-    /// The error of a call that has other waiters before it. Asks the store who holds the key.
-    async fn busy_error_from_store(&self) -> LockError {
-        match send_with_retries(|| self.keeper.shared().store.inspect(self.key)).await.0 {
-            Ok(holder) => {
-                // The key may be free by now, and its work done.
-                let holder = holder.filter(|holder| holder.kind != HolderKind::Done);
-                let remaining = holder.as_ref().and_then(|holder| holder.remaining);
-                self.busy(SeenHolder { remaining, holder: holder.map(Box::new) })
-            }
-            Err(error) => self.failed(error),
-        }
-    }
-
-    fn busy(&self, SeenHolder { remaining, mut holder }: SeenHolder) -> LockError {
-        if let Some(holder) = &mut holder {
-            holder.remaining = remaining;
-        }
-        let (key, waited) = (self.key.name().to_owned(), self.began.elapsed());
-        LockError::Busy { key, waited, remaining, holder }
-    }
-
-    fn failed(&self, error: StoreError) -> LockError {
-        error.for_key(self.key.name())
+impl Drop for OwnerOfCall<'_> {
+    fn drop(&mut self) {
+        self.call.see_off(&mut self.owner);
     }
 }
 
-/// The future's value; `None` if the deadline came first. An `async fn` would hold the future twice.
-fn before<F: Future>(deadline: Option<Instant>, future: F) -> impl Future<Output = Option<F::Output>> {
-    match deadline {
-        Some(deadline) => Either::Left(timeout_at(deadline, future).map(Result::ok)),
-        None => Either::Right(future.map(Some)),
+impl Call<'_> {
+    /// Asks for the key, and waits for it so long.
+    pub(crate) async fn acquire(&self, wait: Wait) -> Result<LockGuard, LockError> {
+        let answer = match wait {
+            // A call without `wait` must not overtake the waiters of this runtime, even if the key is free.
+            Wait::No if self.keeper.wait_queues.find(self.key).is_some() => self.ask_who_holds().await,
+            Wait::No => {
+                let mut asking = OwnerOfCall { call: self, owner: self.new_owner() };
+                self.ask(&mut asking.owner, None, self.started).await
+            }
+            wait => self.wait_until(wait.deadline(self.began)).await,
+        };
+        match answer {
+            Ok(lease) => Ok(LockGuard::new(lease, self.keeper.clone())),
+            Err(Refusal::Failed(error)) => Err(error.for_key(self.key.name())),
+            Err(Refusal::Busy(SeenHolder { remaining, mut holder })) => {
+                if let Some(holder) = &mut holder {
+                    holder.remaining = remaining;
+                }
+                Err(LockError::Busy {
+                    key: self.key.name().to_owned(),
+                    waited: self.began.elapsed(),
+                    remaining,
+                    holder,
+                })
+            }
+        }
+    }
+
+    /// Lets the call ask the store, unless the manager ends.
+    ///
+    /// While the manager is drained, calls of its locked bodies are let through: such a body could not finish
+    /// without them.
+    pub(crate) fn admit(&self) -> Result<(), StoreError> {
+        let shared = &self.keeper.shared;
+        let is_refused = shared.has_reached(Phase::Draining)
+            && (shared.has_reached(Phase::ShutDown) || !call_chain::is_inside(shared));
+        if is_refused { Err(StoreError::shut_down()) } else { Ok(()) }
+    }
+
+    /// Refuses a call that has other waiters before it, with the holder that the store names.
+    async fn ask_who_holds(&self) -> Answer {
+        let holder = send_with_retries(|| self.keeper.shared.store.inspect(self.key)).await.0?;
+        // The key may be free by now, and its work done.
+        let holder = holder.filter(|holder| holder.kind != HolderKind::Done);
+        let remaining = holder.as_ref().and_then(|holder| holder.remaining);
+        Err(Refusal::Busy(SeenHolder { remaining, holder: holder.map(Box::new) }))
+    }
+
+    /// An owner that the store does not know.
+    fn new_owner(&self) -> Owner {
+        Owner::new(self.keeper.shared.draw_owner())
+    }
+
+    /// Has the keeper release what the store may have of the owner.
+    fn see_off(&self, owner: &mut Owner) {
+        if owner.is_known() {
+            self.keeper.see_off(owner.leave(self.key, self.options.ttl));
+        }
+    }
+
+    /// Asks the store, or goes on waiting for the answer to what was asked before. With `enqueue`, the caller
+    /// waits if the key is held.
+    ///
+    /// A lease counts from the moment before its question was first sent: that is `now`, unless an earlier
+    /// question has no answer yet.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the question stays with the owner, which says what is left to do. A grant whose
+    /// renewal was dropped is the owner's.
+    async fn ask(&self, owner: &mut Owner, enqueue: Option<Enqueue>, now: Moment) -> Answer {
+        let (store, key, token) = (&*self.keeper.shared.store, self.key, owner.token);
+        let Options { ttl, fenced, .. } = *self.options;
+        let send = || match enqueue {
+            None => store.acquire(key, &token, ttl, fenced),
+            Some(enqueue) => store.acquire_or_enqueue(key, &token, ttl, fenced, enqueue),
+        };
+        let Question { command, sent } = match &mut owner.question {
+            Some(question) => question,
+            nothing => {
+                self.admit()?;
+                nothing.insert(Question { sent: now, command: Resending::new(send()) })
+            }
+        };
+        let answer = poll_fn(|cx| command.poll(cx, send)).await;
+        let (sent, was_resent) = (*sent, command.was_resent());
+        owner.question = None;
+        if was_resent || answer.as_ref().is_err_and(StoreError::outcome_unknown) {
+            owner.life.step(Event::Unanswered, now.at);
+        }
+        let (event, refusal) = match answer {
+            Ok(Acquired::Granted { fence, permit }) => {
+                owner.life.step(Event::Granted, now.at);
+                let granted = HandOver { fence, permit, ..HandOver::new(sent, ttl) };
+                if owner.life.lost_question {
+                    // Boxed: the usual question does not carry the size of this future.
+                    return Box::pin(self.renew_grant(owner, granted)).await;
+                }
+                return self.take_grant(owner, &granted);
+            }
+            Ok(Acquired::Busy { remaining, holder }) => (
+                Event::Refused { is_queued: store.is_queued(&token) },
+                Refusal::Busy(SeenHolder { remaining, holder }),
+            ),
+            Err(error) => {
+                events::store_failed(key, &error);
+                (Event::Failed { is_queued: store.is_queued(&token) }, error.into())
+            }
+        };
+        // The next question has a fresh owner unless the store has something of this one. On a quorum, what was sent
+        // for a question that failed may still arrive, and must not touch the next one. So even an owner that may
+        // have something is left to the keeper there.
+        if owner.life.step(event, now.at) == Action::Forget || store.releases_failed_acquires() {
+            self.see_off(owner);
+            *owner = self.new_owner();
+        }
+        Err(refusal)
+    }
+
+    /// Turns a grant into a lease that may be an earlier question's, whose ttl has run since then. A renewal starts
+    /// it anew.
+    async fn renew_grant(&self, owner: &mut Owner, granted: HandOver) -> Answer {
+        let (since, key) = (Moment::now(), self.key.at_permit(granted.permit));
+        if self.keeper.shared.store.renew(&key, &owner.token, self.options.ttl).await? {
+            return self.take_grant(owner, &HandOver { since, ..granted });
+        }
+        owner.life.step(Event::Refused { is_queued: false }, since.at);
+        Err(Refusal::Busy(SeenHolder::default()))
+    }
+
+    /// Turns a grant into a lease.
+    fn take_grant(&self, owner: &mut Owner, granted: &HandOver) -> Answer {
+        let HandOver { since: sent, lasts: ttl, .. } = *granted;
+        if let Some(lease) = self.begin_lease(owner, granted)? {
+            return Ok(lease);
+        }
+        // The store may have it still. A call that asks again renews it.
+        owner.life.step(Event::Unanswered, sent.at);
+        let late = Moment::now().since(sent);
+        let detail = format!(
+            "the grant took {late:?} to arrive, and a ttl of {ttl:?} leaves nothing of that; raise the ttl"
+        );
+        Err(StoreError::new(StoreErrorKind::TooLate, detail).borne_for(LATE_GRANTS_BORNE_FOR).into())
+    }
+
+    /// Takes a lease that was handed over to the owner.
+    ///
+    /// Answers `None` if the message is so old that the lease may be over soon, or went to another owner and came
+    /// back. The store has to be asked then.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the key is the owner's.
+    async fn accept(&self, owner: &mut Owner, hand_over: HandOver) -> Result<Option<Arc<Lease>>, StoreError> {
+        let now = Moment::now();
+        owner.life.step(Event::Granted, now.at);
+        // Without renewals, the lease is to have its whole length.
+        let most = hand_over.lasts / if self.options.renew { 2 } else { 20 };
+        if now.since(hand_over.since) > most {
+            return Ok(None);
+        }
+        let store = &self.keeper.shared.store;
+        if hand_over.claim_within.is_none() && !store.confirms_before_use() {
+            return self.begin_lease(owner, &hand_over);
+        }
+        let (lasts, key) = (self.options.ttl, self.key.at_permit(hand_over.permit));
+        match store.confirm_hand_over(&key, &owner.token, lasts).await {
+            Ok(true) => self.begin_lease(owner, &HandOver { since: now, lasts, ..hand_over }),
+            // The owner asks again, and is granted what it has.
+            Ok(false) => Ok(None),
+            Err(error) if error.is_transient() => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Gives a grant to the keeper as a lease; `None` if nothing of it is left.
+    fn begin_lease(&self, owner: &mut Owner, granted: &HandOver) -> Result<Option<Arc<Lease>>, StoreError> {
+        let (shared, now) = (&self.keeper.shared, Moment::now());
+        // The grant may be that of an earlier question, whose token was drawn before this one was sent.
+        let drift = granted
+            .fence
+            .filter(|_| !owner.life.lost_question && shared.store.draws_fences_at_its_clock())
+            .and_then(|fence| shared.server_clock.drift(fence, granted.since, now));
+        let lease = Lease::new(self.key, self.options, owner, granted, drift, now);
+        if lease.status(now).is_err() {
+            return Ok(None);
+        }
+        self.keeper.track(&lease, granted.since.at);
+        // A shutdown that began meanwhile has not seen this lease.
+        if shared.has_reached(Phase::ShutDown) {
+            self.keeper.untrack(&lease);
+            return Err(StoreError::shut_down());
+        }
+        // The lease says good-bye for this owner.
+        owner.life = Life::NEW;
+        #[cfg(feature = "testing")]
+        shared.test_leases.add(&lease);
+        Ok(Some(lease))
     }
 }

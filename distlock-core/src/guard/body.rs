@@ -64,16 +64,16 @@ pin_project! {
 
     impl PinnedDrop for PollChecks<'_> {
         fn drop(this: Pin<&mut Self>) {
-            this.guard.leases().for_each(|lease| lease.body_ended());
+            this.guard.leases().for_each(|lease| lease.bodies.end());
         }
     }
 }
 
 impl<'a> PollChecks<'a> {
     pub(super) fn new(guard: &'a LockGuard) -> Self {
-        guard.leases().for_each(|lease| lease.body_began());
+        guard.leases().for_each(|lease| lease.bodies.begin());
         let lease = &guard.lease;
-        Self { until_lost: lease.until_lost(), frame: Frame::new(guard), guard, began: lease.granted_at() }
+        Self { until_lost: lease.loss.notified(), frame: Frame::new(guard), guard, began: lease.granted.at }
     }
 
     /// Checks the lease, and enters the body's call chain and span until the value is dropped.
@@ -82,25 +82,25 @@ impl<'a> PollChecks<'a> {
     fn before_poll(self: Pin<&mut Self>) -> Result<BodyPoll<'a>, LockError> {
         let checks = self.project();
         let guard = *checks.guard;
-        if guard.lease.on_lost != OnLost::Finish {
+        if guard.lease.options.on_lost != OnLost::Finish {
             let now = Moment::now();
             *checks.began = now.at;
             guard.leases().try_for_each(|lease| lease.check_before_poll(now))?;
         }
-        Ok(BodyPoll { _frame: Frame::enter(checks.frame, guard), _span: guard.lease.span().enter() })
+        Ok(BodyPoll { _frame: Frame::enter(checks.frame, guard), _span: guard.lease.span.enter() })
     }
 
     /// Checks the lease again: a body that blocked its thread past the deadline did not run alone. With
     /// `is_pending`, the task is woken when the lease is lost.
     fn after_poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>, is_pending: bool) -> Result<(), LockError> {
         let guard = self.guard;
-        if guard.lease.on_lost == OnLost::Finish {
+        if guard.lease.options.on_lost == OnLost::Finish {
             return Ok(());
         }
         // Only the waker matters. The status is read after it is registered, so that a loss is either seen here
         // or wakes the task.
         while is_pending && self.as_mut().project().until_lost.poll(cx).is_ready() {
-            let until_lost = guard.lease.until_lost();
+            let until_lost = guard.lease.loss.notified();
             self.as_mut().project().until_lost.set(until_lost);
         }
         guard.leases().try_for_each(|lease| lease.check_after_poll(self.began))

@@ -29,7 +29,7 @@ impl Frame {
     pub(super) fn new(guard: &LockGuard) -> Arc<Self> {
         Arc::new(Self {
             task: try_id(),
-            shared: Arc::clone(guard.keeper.shared()),
+            shared: Arc::clone(&guard.keeper.shared),
             lease: Arc::clone(&guard.lease),
             outer: guard.below.as_deref().map(Self::new).or_else(innermost),
         })

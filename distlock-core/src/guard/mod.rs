@@ -5,16 +5,22 @@
 //! - `once` remembers that the work of a key is done.
 //! - [`call_chain`] refuses nested calls for one key.
 
-use std::{fmt, future::Future, iter::successors, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    iter::successors,
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
 
-use tokio::{runtime::Handle, task};
+use tokio::{runtime::Handle, task, time::Instant};
 
 use crate::{
     clock::Moment,
-    error::{LockError, LostReason},
+    error::{LockError, LostReason, StoreError},
     events::{self, Gauge, Gauged},
     keeper::Keeper,
     lease::{Lease, LeaseHealth},
+    options::misuse,
     token::FencingToken,
 };
 
@@ -60,15 +66,17 @@ pub struct LockGuard {
     lease: Arc<Lease>,
     keeper: Keeper,
     _held: Gauged,
+    /// The release has begun, and leaves the drop nothing to do.
+    has_left: AtomicBool,
     /// The guard of the key that was granted before, if the call has several. It ends after this one.
     below: Option<Box<LockGuard>>,
 }
 
 impl LockGuard {
     pub(crate) fn new(lease: Arc<Lease>, keeper: Keeper) -> Self {
-        keeper.shared().guard_began();
+        keeper.shared.guards.begin();
         let held = Gauged::new(Gauge::LocksHeld, lease.key.template());
-        Self { lease, keeper, _held: held, below: None }
+        Self { lease, keeper, _held: held, has_left: AtomicBool::new(false), below: None }
     }
 
     /// Joins this guard with those of the keys that the same call was granted before.
@@ -80,14 +88,19 @@ impl LockGuard {
         held.insert(self)
     }
 
-    /// The leases of all keys, the latest first.
-    pub(crate) fn leases(&self) -> impl Iterator<Item = &Arc<Lease>> {
-        successors(Some(self), |guard| guard.below.as_deref()).map(|guard| &guard.lease)
+    /// The guards of all keys, the latest first.
+    fn guards(&self) -> impl Iterator<Item = &Self> {
+        successors(Some(self), |guard| guard.below.as_deref())
     }
 
-    /// What is left of the lease that ends first, or why one was lost.
-    fn status(&self, now: Moment) -> Result<Duration, LostReason> {
-        self.leases().try_fold(Duration::MAX, |least, lease| Ok(least.min(lease.status(now)?)))
+    pub(crate) fn leases(&self) -> impl Iterator<Item = &Lease> {
+        self.guards().map(|guard| &*guard.lease)
+    }
+
+    /// Whether all leases are valid, or why one was lost.
+    fn status(&self) -> Result<(), LostReason> {
+        let now = Moment::now();
+        self.leases().try_for_each(|lease| lease.status(now))
     }
 
     /// The key as the caller wrote it, without the manager's namespace. Of several keys, the last of
@@ -164,7 +177,7 @@ impl LockGuard {
     /// What is left of the lease if no renewal follows, less the allowance for clock drift; zero if the lease
     /// is lost.
     pub fn remaining(&self) -> Duration {
-        self.status(Moment::now()).unwrap_or_default()
+        self.leases().map(|lease| lease.remaining(Moment::now())).min().unwrap_or_default()
     }
 
     /// Whether the lease is certain to be valid, by this host's monotonic clock and by what the store has
@@ -187,7 +200,7 @@ impl LockGuard {
     /// # runtime.block_on(example()).unwrap();
     /// ```
     pub fn is_held(&self) -> bool {
-        self.status(Moment::now()).is_ok()
+        self.status().is_ok()
     }
 
     /// How close the lease has come to being lost: the least time that was left, the longest pause, and the
@@ -248,8 +261,8 @@ impl LockGuard {
     /// ```
     pub async fn lost(&self) -> LostReason {
         loop {
-            let lost = self.lease.until_lost();
-            if let Err(reason) = self.status(Moment::now()) {
+            let lost = self.lease.loss.notified();
+            if let Err(reason) = self.status() {
                 return reason;
             }
             lost.await;
@@ -291,27 +304,14 @@ impl LockGuard {
         if let Some(below) = &self.below {
             Box::pin(below.renew()).await?;
         }
-        let lease = &self.lease;
+        let (lease, sent) = (&self.lease, Instant::now());
         self.ensure_runtime("renewal")?;
-        let sent = Moment::now();
         lease.check()?;
-        match self.keeper.shared().renew_once(lease).await {
-            Ok(true) => {
-                lease.confirm(sent, Moment::now());
-                events::renewed(&lease.key);
-                lease.check()?;
-                self.keeper.track(lease, sent);
-                Ok(())
-            }
-            Ok(false) => {
-                lease.lose(LostReason::NotOwner);
-                Err(lease.lost_error(LostReason::NotOwner))
-            }
-            Err(error) => {
-                events::store_failed(&lease.key, &error);
-                Err(error.for_key(lease.key.name()))
-            }
-        }
+        let is_owner = self.keeper.shared.renew(lease).await.map_err(|error| self.store_failed(error))?;
+        self.expect_owner(is_owner)?;
+        lease.check()?;
+        self.keeper.track(lease, sent);
+        Ok(())
     }
 
     /// Runs `body` under this lock, once. The body is dropped at its next await when the lease is lost, or
@@ -341,9 +341,21 @@ impl LockGuard {
     pub fn run<F: Future>(&self, body: F) -> impl Future<Output = Result<F::Output, LockError>> {
         LockedBody { body, checks: PollChecks::new(self) }
     }
-}
 
-impl LockGuard {
+    /// Loses the lease if the store has answered that the key is not its owner's.
+    fn expect_owner(&self, is_owner: bool) -> Result<(), LockError> {
+        if is_owner {
+            return Ok(());
+        }
+        self.lease.lose(LostReason::NotOwner);
+        Err(self.lease.lost_error(LostReason::NotOwner))
+    }
+
+    fn store_failed(&self, error: StoreError) -> LockError {
+        events::store_failed(&self.lease.key, &error);
+        error.for_key(self.key())
+    }
+
     /// # Errors
     /// [`LockError::Config`] if there is no tokio runtime to send a command on.
     fn ensure_runtime(&self, command: &str) -> Result<(), LockError> {
@@ -354,7 +366,7 @@ impl LockGuard {
         Handle::try_current().map(drop).map_err(|error| {
             let reason =
                 format!("there is no tokio runtime here to send the {command} ({error}); await it in a task");
-            LockError::Config { key: self.lease.key.name().to_owned(), reason }
+            misuse(self.key(), reason)
         })
     }
 }

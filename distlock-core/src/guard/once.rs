@@ -52,17 +52,18 @@ impl LockGuard {
     /// # Errors
     /// If the store did not confirm it. The work may be done again then.
     pub(super) async fn mark_done(&self, result: &str) -> Result<(), LockError> {
-        let lease @ Lease { key, owner, ttl, once: Some(lasts), .. } = &*self.lease else { return Ok(()) };
+        let lease @ Lease { key, owner, options, .. } = &*self.lease;
+        let Some(lasts) = options.once else { return Ok(()) };
         let marked = async {
             lease.check()?;
-            let deadline = Some(Instant::now() + *ttl);
+            let deadline = Some(Instant::now() + options.ttl);
             let marked =
-                self.insist(deadline, |store| store.mark_done(key, owner, *ttl, *lasts, result)).await;
+                self.insist(deadline, |store| store.mark_done(key, owner, options.ttl, lasts, result)).await;
             if marked.map_err(|error| error.for_key(key.name()))? {
                 return Ok(());
             }
             // An earlier sending may have noted it before the lease was over.
-            match self.keeper.shared().store.done(key).await {
+            match self.keeper.shared.store.done(key).await {
                 Ok(Some(done)) if done.holder.id() == Some(owner.into()) => Ok(()),
                 _ => Err(lease.lost_error(LostReason::NotOwner)),
             }
@@ -88,7 +89,7 @@ impl LockGuard {
     ) -> Result<T, StoreError> {
         let mut pauses = Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
         loop {
-            match send_with_retries(|| send(&*self.keeper.shared().store)).await.0 {
+            match send_with_retries(|| send(&*self.keeper.shared.store)).await.0 {
                 Err(error)
                     if error.is_transient()
                         && self.is_held()

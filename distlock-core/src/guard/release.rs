@@ -1,25 +1,26 @@
-//! How a guard ends: by a release that is waited for, in the background, or by its drop.
+//! How a guard ends. Each way makes a [`Leaving`] for each key, whose drop leaves to the keeper what is not done.
+//!
+//! The ways differ in how long they poll it: a release until its answer, a release in the background once, which
+//! sends it, and the guard's drop not at all.
 
 use std::{
-    future::{self, poll_fn},
-    panic::{AssertUnwindSafe, catch_unwind},
+    future::poll_fn,
+    panic::AssertUnwindSafe,
     sync::{Arc, atomic::Ordering},
     task::{Context, Poll, ready},
-    time::Duration,
 };
 
-use futures_util::{FutureExt, future::join};
-use tokio::{task::unconstrained, time::Instant};
+use futures_util::{FutureExt, future::join_all};
 
 use super::LockGuard;
 use crate::{
     clock::Moment,
     error::{LockError, LostReason, StoreError},
     events,
-    lease::{Ending, Farewell, Sent},
+    lease::{Farewell, Life, Sent, Stage},
     options::Release,
     shared::Phase,
-    store::{StoreFuture, retry::Resending},
+    store::retry::{Resending, poll_once},
     wait_queue::WaitQueue,
 };
 
@@ -41,137 +42,84 @@ impl LockGuard {
     /// If the future is dropped, the release goes on in the background. The key is free when the server has
     /// answered it, and after the ttl at the latest. With [`once`](crate::LockRequest::once), the work may then
     /// not be noted as done.
-    pub async fn release(mut self) -> Result<(), LockError> {
-        if let Some(below) = self.below.take() {
-            // All are sent at once. Boxed, so that the release of one key stays small.
-            let (this, below) = Box::pin(join(self.release(), below.release())).await;
-            return this.and(below);
+    pub async fn release(self) -> Result<(), LockError> {
+        self.ensure_runtime("release")?;
+        if self.below.is_some() {
+            // All are sent at once.
+            let releases = join_all(self.guards().map(|guard| guard.release_key(Moment::now())));
+            return releases.await.into_iter().collect();
         }
-        let marked = if self.lease.once.is_some() { Box::pin(self.mark_done("")).await } else { Ok(()) };
-        let now = Moment::now();
-        let status = self.lease.status(now);
-        marked.and(self.release_at(now, status).await)
+        if self.lease.options.once.is_some() {
+            // Boxed, so that the usual release stays small.
+            return Box::pin(self.mark_done("")).await.and(self.release_key(Moment::now()).await);
+        }
+        self.release_key(Moment::now()).await
     }
 
-    /// Releases the lock, whose lease has this status at `now`.
-    async fn release_at(self, now: Moment, status: Result<Duration, LostReason>) -> Result<(), LockError> {
-        self.ensure_runtime("release")?;
-        // Before the lease is untracked: a shutdown waits for this release, or releases the lease itself.
-        let _under_way = self.keeper.shared().begin_call();
-        self.keeper.untrack(&self.lease);
-        self.lease.end_hold(|| now);
-        let queue = self.queue_for_release();
-        if self.hand_over_locally(queue.as_deref(), || now) {
+    async fn release_key(&self, now: Moment) -> Result<(), LockError> {
+        let lease = &self.lease;
+        let status = lease.status(now);
+        let mut leaving = Leaving::new(self, now);
+        if !leaving.life.has_key() {
             return Ok(());
         }
-        let (answer, resent) = SentRelease::new(&self, queue.as_deref(), now).answer().await;
-        let lease = &self.lease;
-        // Whatever the answer is, no task may take the lease over any more.
-        lease.released.store(true, Ordering::Release);
-        let was_owner = match answer {
-            // The second of two sendings finds the key gone if the first has released it.
-            Ok(released) => released || resent,
-            Err(error) => {
-                events::store_failed(&lease.key, &error);
-                lease.set_ending(Ending::Unconfirmed);
-                self.keeper.see_off(lease.farewell(Moment::now()));
-                return Err(error.for_key(lease.key.name()));
-            }
-        };
-        self.keeper.wait_queues().notify_released(&lease.key);
-        if let Some(rest) = lease.rest_of_farewell(now) {
-            self.keeper.see_off(rest);
-        }
-        match status {
-            Err(reason) => Err(lease.lost_error(reason)),
-            Ok(_) if was_owner => {
-                lease.set_ending(Ending::Confirmed);
-                Ok(())
-            }
-            Ok(_) => {
-                lease.lose(LostReason::NotOwner);
-                Err(lease.lost_error(LostReason::NotOwner))
-            }
-        }
+        let answer = poll_fn(|cx| leaving.poll(cx)).await;
+        leaving.outcome = if answer.is_ok() { "released" } else { "release failed" };
+        let was_owner = answer.map_err(|error| self.store_failed(error))?;
+        status.map_err(|reason| lease.lost_error(reason))?;
+        self.expect_owner(was_owner)
     }
 
     /// Releases the lock after its body. Nothing that goes wrong here may replace the body's value.
     #[doc(hidden)]
-    pub async fn finish(mut self) {
-        if let Some(below) = self.below.take() {
-            Box::pin(join(self.finish(), below.finish())).await;
-            return;
+    pub async fn finish(self) {
+        if self.below.is_some() {
+            join_all(self.guards().map(Self::finish_key)).await;
+        } else {
+            self.finish_key().await;
         }
-        // A lease that ran out is left to the keeper: no caller is to wait for a server that may well be the
-        // reason.
-        let now = Moment::now();
-        let status = self.lease.status(now);
-        if !matches!(status, Ok(_) | Err(LostReason::MaxHold)) {
-            return;
-        }
-        if self.lease.release == Release::Background {
-            self.let_go();
-            return;
-        }
-        let (shared, key) = (Arc::clone(self.keeper.shared()), self.lease.key.clone());
-        // If the store panics, the keeper releases the key.
-        let Ok(released) = AssertUnwindSafe(self.release_at(now, status)).catch_unwind().await else {
-            return;
-        };
-        match released {
-            // The end of the guard reports a loss.
-            Ok(()) | Err(LockError::Lost { .. }) => {}
-            // The keeper goes on trying, and counts the failure when it gives up.
-            Err(error @ LockError::Store { .. }) => {
-                events::release_failed(&key, &error);
+    }
+
+    async fn finish_key(&self) {
+        let (lease, now) = (&self.lease, Moment::now());
+        if !matches!(lease.status(now), Ok(()) | Err(LostReason::MaxHold)) {
+            // A lease that ran out is left to the keeper: no caller is to wait for a server that may well be the
+            // reason.
+            self.leave_to_keeper();
+        } else if lease.options.release == Release::Background {
+            self.release_in_background(now);
+        } else if let Err(error) = self.ensure_runtime("release") {
+            self.keeper.shared.count_failed_release(&lease.key, &error);
+        } else {
+            // If the store panics, the keeper releases the key. The end of the hold reports a loss.
+            let released = AssertUnwindSafe(self.release_key(now)).catch_unwind().await;
+            if let Ok(Err(error @ LockError::Store { .. })) = released {
+                // The keeper goes on trying, and counts the failure when it gives up.
+                events::release_failed(&lease.key, &error);
             }
-            Err(error) => shared.count_failed_release(&key, &error),
         }
     }
 
-    /// Sends the release before every later command of this runtime, and leaves its answer to the keeper.
-    pub(crate) fn let_go(mut self) {
-        let below = self.below.take();
-        let _ = catch_unwind(AssertUnwindSafe(|| self.release_in_background(Moment::now())));
-        if let Some(below) = below {
-            below.let_go();
+    /// Releases all keys in the background.
+    pub(crate) fn let_go(self) {
+        self.guards().for_each(|guard| guard.release_in_background(Moment::now()));
+    }
+
+    /// Sends the release in this task, so that no later command overtakes it, and leaves its answer to the keeper.
+    fn release_in_background(&self, now: Moment) {
+        let mut leaving = Leaving::new(self, now);
+        if leaving.life.has_key()
+            && let Some(Ok(false)) = poll_once(|cx| leaving.poll(cx))
+        {
+            self.lease.lose(LostReason::NotOwner);
         }
     }
 
-    fn release_in_background(self, now: Moment) {
-        // Before the lease is untracked: a shutdown waits until a keeper has the release.
-        let _under_way = self.keeper.shared().begin_call();
-        self.keeper.untrack(&self.lease);
-        self.lease.end_hold(|| now);
-        let queue = self.queue_for_release();
-        if self.hand_over_locally(queue.as_deref(), || now) {
-            return;
+    fn leave_to_keeper(&self) {
+        let mut leaving = Leaving::new(self, Moment::now());
+        if self.lease.released.load(Ordering::Acquire) {
+            leaving.life = Life::NEW;
         }
-        let mut release = SentRelease::new(&self, queue.as_deref(), now);
-        // The first poll sends it, in this task, so that no later command overtakes it. The body may have
-        // used up the task's budget, without which nothing would be sent. The answer wakes nobody: the keeper
-        // looks for it.
-        let sent = unconstrained(poll_fn(|cx| Poll::Ready(release.poll(cx)))).now_or_never();
-        if let Some(Poll::Ready((answer, _))) = sent {
-            release.command = Some(Resending::new(Box::pin(future::ready(answer))));
-        }
-    }
-
-    /// Hands the lease to a waiter of this runtime that takes it as it is.
-    fn hand_over_locally(&self, queue: Option<&WaitQueue>, now: impl FnOnce() -> Moment) -> bool {
-        let Some(queue) = queue else { return false };
-        let (lease, shared) = (&self.lease, self.keeper.shared());
-        let make = || {
-            // Waiters are refused from the beginning of a drain on.
-            let takes = shared.phase() == Phase::Running;
-            takes.then(|| lease.local_hand_over(now())).flatten()
-        };
-        let handed_over = queue.hand_over_locally(lease.ttl, make);
-        if handed_over {
-            lease.set_ending(Ending::HandedOver);
-            lease.released.store(true, Ordering::Release);
-        }
-        handed_over
     }
 
     /// The queue whose contender may be served by the release: that of the lease's runtime, if it is the
@@ -180,7 +128,7 @@ impl LockGuard {
     /// The release does not name a waiter of another runtime, which may stand still. It wakes that runtime's
     /// contender, which then asks the store.
     fn queue_for_release(&self) -> Option<Arc<WaitQueue>> {
-        let queue = self.keeper.wait_queues().find(&self.lease.key)?;
+        let queue = self.keeper.wait_queues.find(&self.lease.key)?;
         if self.keeper.is_of_this_runtime() {
             return Some(queue);
         }
@@ -189,84 +137,82 @@ impl LockGuard {
     }
 }
 
-impl LockGuard {
-    /// Marks the lease as lost. Reports how it was held, and an earlier loss unless the keeper has reported
-    /// it.
-    fn report_end(&self) {
-        let lease = &self.lease;
-        lease.end_hold(Moment::now);
-        let hold = if events::is_heard() { lease.hold() } else { None };
-        if let Some(reason) = lease.close() {
-            events::lost(&lease.key, lease.span(), reason);
-        }
-        if let Some(hold) = hold {
-            events::released(&lease.key, lease.span(), &hold);
-        }
-    }
-}
-
-/// A release that has been sent. Dropped without an answer, it goes on in the background.
-struct SentRelease<'a> {
-    guard: &'a LockGuard,
-    keep_until: Option<Instant>,
-    /// The command, until its answer is there.
-    command: Option<Resending<bool>>,
-}
-
-impl<'a> SentRelease<'a> {
-    fn new(guard: &'a LockGuard, queue: Option<&WaitQueue>, now: Moment) -> Self {
-        let keep_until = guard.lease.keep_until(now);
-        let command = Resending::new(Self::send(guard, keep_until, queue));
-        Self { guard, keep_until, command: Some(command) }
-    }
-
-    fn send(guard: &LockGuard, keep_until: Option<Instant>, queue: Option<&WaitQueue>) -> StoreFuture<bool> {
-        let LockGuard { lease, keeper, .. } = guard;
-        keeper.shared().send_release(&lease.key, &lease.owner, keep_until, queue)
-    }
-
-    /// The store's answer, and whether the release was sent twice.
-    async fn answer(mut self) -> (Result<bool, StoreError>, bool) {
-        poll_fn(|cx| self.poll(cx)).await
-    }
-
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<(Result<bool, StoreError>, bool)> {
-        let Some(command) = &mut self.command else { return Poll::Pending };
-        let (guard, keep_until) = (self.guard, self.keep_until);
-        let send = || Self::send(guard, keep_until, guard.queue_for_release().as_deref());
-        let answer = ready!(command.poll(cx, send));
-        let resent = command.was_resent();
-        self.command = None;
-        Poll::Ready((answer, resent))
-    }
-}
-
-impl Drop for SentRelease<'_> {
-    fn drop(&mut self) {
-        if let Some(command) = self.command.take() {
-            let LockGuard { lease, keeper, .. } = self.guard;
-            lease.released.store(true, Ordering::Release);
-            let sent = Some(Sent::Release { command, lease: Arc::clone(lease) });
-            keeper.see_off(Farewell { sent, ..lease.farewell(Moment::now()) });
-        }
-    }
-}
-
 impl Drop for LockGuard {
     fn drop(&mut self) {
-        let lease = &self.lease;
-        let released = lease.released.load(Ordering::Acquire);
-        // Before the lease is untracked: a shutdown waits until a keeper has the release.
-        let _under_way = (!released).then(|| self.keeper.shared().begin_call());
-        let released = released || {
-            self.keeper.untrack(lease);
-            self.hand_over_locally(self.queue_for_release().as_deref(), Moment::now)
-        };
-        // It marks the lease as lost, for a call chain that still has the body.
-        self.report_end();
-        if !released {
-            self.keeper.see_off(lease.farewell(Moment::now()));
+        if !*self.has_left.get_mut() {
+            self.leave_to_keeper();
         }
-        self.keeper.shared().guard_ended();
+        self.keeper.shared.guards.end();
+    }
+}
+
+/// The owner of a lease whose hold has ended.
+struct Leaving<'a> {
+    guard: &'a LockGuard,
+    ended: Moment,
+    /// See [`LockGuard::queue_for_release`].
+    queue: Option<Arc<WaitQueue>>,
+    life: Life,
+    /// The release, from its sending to its answer.
+    command: Option<Resending<bool>>,
+    /// What is reported unless the lease was lost.
+    outcome: &'static str,
+}
+
+impl<'a> Leaving<'a> {
+    /// Ends the renewals. A waiter of this runtime may take the lease as it is, which leaves nothing to release.
+    fn new(guard: &'a LockGuard, ended: Moment) -> Self {
+        let LockGuard { lease, keeper, has_left, .. } = guard;
+        has_left.store(true, Ordering::Relaxed);
+        // Before the lease is untracked: a shutdown waits for this release, or releases the lease itself.
+        keeper.shared.calls.begin();
+        keeper.untrack(lease);
+        let queue = guard.queue_for_release();
+        // Waiters are refused from the beginning of a drain on.
+        let (life, outcome) = if let Some(queue) = &queue
+            && !keeper.shared.has_reached(Phase::Draining)
+            && queue.hand_over_locally(lease, ended)
+        {
+            (Life::NEW, "handed over")
+        } else {
+            (Life { stage: Stage::Holds, lost_question: lease.lost_question }, "released in the background")
+        };
+        Self { guard, ended, queue, life, command: None, outcome }
+    }
+
+    /// Sends the release, and polls for whether the key was the owner's.
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, StoreError>> {
+        let LockGuard { lease, keeper, .. } = self.guard;
+        let send = |queue: Option<Arc<WaitQueue>>| {
+            keeper.shared.send_release(
+                &lease.key,
+                &lease.owner,
+                lease.keep_until(self.ended),
+                queue.as_deref(),
+            )
+        };
+        let command = self.command.get_or_insert_with(|| Resending::new(send(self.queue.take())));
+        let answer = ready!(command.poll(cx, || send(self.guard.queue_for_release())));
+        // The second of two sendings finds the key gone if the first has released it.
+        let was_owner = answer.map(|released| released || command.was_resent());
+        self.command = None;
+        if was_owner.is_ok() {
+            self.life.stage = Stage::Idle;
+            keeper.wait_queues.notify_released(&lease.key);
+        }
+        Poll::Ready(was_owner)
+    }
+}
+
+impl Drop for Leaving<'_> {
+    fn drop(&mut self) {
+        let LockGuard { lease, keeper, .. } = self.guard;
+        lease.end_hold(self.ended, self.outcome);
+        // Even after the release, a question that was never answered may take the key.
+        if self.life != Life::NEW {
+            let sent = self.command.take().map(|command| Sent::Release { command, lease: Arc::clone(lease) });
+            keeper.see_off(Farewell { life: self.life, sent, ..lease.farewell(self.ended) });
+        }
+        keeper.shared.calls.end();
     }
 }

@@ -1,9 +1,8 @@
 //! The keeper of a manager and runtime: one task renews every held lease, and one releases what callers have left
 //! that have gone.
 //!
-//! - `state` is what the handles and the tasks share.
-//! - [`see_off`] releases one owner to the end.
-//! - [`task`] has the loops.
+//! - [`renewals`] has the schedule of leases, and its task.
+//! - [`farewells`] has what is owed to the store, and its task.
 //!
 //! # How it works
 //! The keeper owns what must outlive a caller: acquires whose caller has gone, releases that a `Drop` could
@@ -23,42 +22,67 @@
 //!   counted.
 
 use std::{
+    ops::Deref,
     panic::catch_unwind,
-    sync::{Arc, Weak},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
-use tokio::{runtime::Handle, time::sleep};
+use tokio::{
+    runtime::Handle,
+    sync::{Notify, Semaphore},
+    time::{Instant, sleep, timeout_at},
+};
 
 use crate::{
     blocking::own_runtime,
-    clock::Moment,
-    error::{LostReason, StoreError, StoreErrorKind},
+    error::{StoreError, StoreErrorKind},
     lease::{Farewell, Lease, Sent},
     runtime::PerRuntime,
     seam::{self, RuntimeId},
     shared::Shared,
+    sync::{Count, Mutex, OnDrop},
     wait_queue::WaitQueues,
 };
 
-mod see_off;
-mod state;
-mod task;
+mod farewells;
+mod renewals;
 
-use state::KeeperState;
-use task::{Releaser, Renewer};
-
-/// The handle to a keeper. When the last one is dropped, the task finishes what it has and ends.
+/// The handle to a keeper. When the last one is dropped, the tasks finish what they have and end.
 #[derive(Clone)]
 pub(crate) struct Keeper(Arc<LastHandle>);
 
 /// The keepers of a manager.
 pub(crate) type Keepers = PerRuntime<Keeper>;
 
-struct LastHandle {
-    state: Arc<KeeperState>,
-    /// The keepers of the manager's other runtimes.
+struct LastHandle(Arc<KeeperState>);
+
+/// What a keeper's handles and its tasks share.
+pub(crate) struct KeeperState {
+    pub(crate) shared: Arc<Shared>,
+    /// The waiters of this runtime.
+    pub(crate) wait_queues: WaitQueues,
+    /// The keepers of all runtimes of the manager.
     keepers: Weak<Keepers>,
+    runtime: RuntimeId,
+    /// The process that has the tasks. The child of a fork has a copy of this value, and no task.
+    process: u32,
+    schedule: Mutex<renewals::Schedule>,
+    wake_renewer: Notify,
+    owed: Mutex<farewells::Owed>,
+    wake_releaser: Notify,
+    /// The farewells that were accepted, until their owners are released.
+    unreleased: Count,
+    /// Bounds how many releases are sent again at a time while the store fails. A runtime that stands still keeps its
+    /// permits, so that no other may need them.
+    retries: Semaphore,
+    /// The task of farewells has ended. Whoever finds this unset under the lock of a list may add to that list.
+    is_gone: AtomicBool,
+    /// No handle is left, and so no guard.
+    is_closing: AtomicBool,
 }
 
 impl Keeper {
@@ -68,12 +92,12 @@ impl Keeper {
     /// When there is no current runtime, or it has no timers.
     pub(crate) fn of_this_runtime(shared: &Arc<Shared>, keepers: &Arc<Keepers>) -> Result<Self, StoreError> {
         let keeper = keepers.get_or_make(|| Self::start(shared, keepers))?;
-        if !keeper.state().is_gone() {
+        if !keeper.is_gone() {
             return Ok(keeper);
         }
         // The task ended although its runtime goes on, or the runtime is being shut down.
         let fresh = Self::start(shared, keepers)?;
-        keepers.replace_if(|keeper| keeper.state().is_gone(), || fresh);
+        keepers.replace_if(|keeper| keeper.is_gone(), || fresh);
         keepers.get_or_make(|| Self::start(shared, keepers))
     }
 
@@ -88,56 +112,28 @@ impl Keeper {
             return Err(StoreError::new(StoreErrorKind::Refused, detail));
         }
         let runtime = Handle::current();
-        let others = Arc::downgrade(keepers);
-        let to_another = move |farewell| {
-            let mut left = Some(farewell);
-            for keeper in others.upgrade().iter().flat_map(|keepers| keepers.all()) {
-                left = left.and_then(|farewell| keeper.state().accept(farewell));
-            }
-            left
-        };
-        let state = KeeperState::new(Arc::clone(shared), RuntimeId::of(&runtime), to_another);
+        let state = Arc::new(KeeperState {
+            shared: Arc::clone(shared),
+            wait_queues: WaitQueues::default(),
+            keepers: Arc::downgrade(keepers),
+            runtime: RuntimeId::of(&runtime),
+            process: seam::process_id(),
+            schedule: Mutex::default(),
+            wake_renewer: Notify::new(),
+            owed: Mutex::default(),
+            wake_releaser: Notify::new(),
+            unreleased: Count::default(),
+            retries: Semaphore::new(16),
+            is_gone: AtomicBool::new(false),
+            is_closing: AtomicBool::new(false),
+        });
         // Made here and not in the task: a runtime that is shutting down drops the task before its first
         // poll.
-        let releaser = Releaser(Arc::clone(&state));
-        seam::spawn(&runtime, releaser.work());
+        let closed = Arc::clone(&state);
+        seam::spawn(&runtime, Arc::clone(&state).release_all(OnDrop(move || closed.close())));
         let own = || shared.store.works_on_any_runtime().then(own_runtime)?.ok();
-        let renewer = Renewer(Arc::clone(&state)).work();
-        seam::spawn_on_own_thread(&runtime, own, renewer);
-        Ok(Self(Arc::new(LastHandle { state, keepers: Arc::downgrade(keepers) })))
-    }
-
-    pub(crate) fn shared(&self) -> &Arc<Shared> {
-        &self.state().shared
-    }
-
-    /// The waiters of this keeper's runtime.
-    pub(crate) fn wait_queues(&self) -> &WaitQueues {
-        &self.state().wait_queues
-    }
-
-    /// Whether this keeper's runtime is the current one.
-    pub(crate) fn is_of_this_runtime(&self) -> bool {
-        self.state().is_of_this_runtime()
-    }
-
-    /// Renews a lease, or loses it, until it is [untracked](Self::untrack).
-    pub(crate) fn track(&self, lease: &Arc<Lease>, sent: Moment) {
-        let at = lease.first_alarm(sent);
-        let mut schedule = self.state().schedule();
-        if self.state().is_gone() {
-            drop(schedule);
-            lease.lose(LostReason::Shutdown);
-            return;
-        }
-        if schedule.set_alarm(lease, at) {
-            self.state().wake.notify_one();
-        }
-    }
-
-    /// Stops renewing a lease: it was released, or is about to be.
-    pub(crate) fn untrack(&self, lease: &Lease) {
-        self.state().schedule().remove_alarm(lease);
+        seam::spawn_on_own_thread(&runtime, own, Arc::clone(&state).renew_all());
+        Ok(Self(Arc::new(LastHandle(state))))
     }
 
     /// Releases an owner in the background.
@@ -147,64 +143,82 @@ impl Keeper {
     /// the farewell, another runtime's keeper does. Without one, it is counted and left to the ttl. The child of a
     /// fork has copies of its parent's guards, and ends none of their leases.
     pub(crate) fn see_off(&self, farewell: Farewell) {
-        if self.state().is_of_parent() {
+        if self.is_of_parent() {
             return;
         }
         let is_asking = matches!(farewell.sent, Some(Sent::Question(_)));
-        let here = || {
-            // Without a manager, the keeper that is started here ends when it has done this.
-            let keepers = self.0.keepers.upgrade().unwrap_or_default();
-            let is_elsewhere = !self.state().is_of_this_runtime();
-            is_elsewhere.then(|| Self::of_this_runtime(self.shared(), &keepers).ok()).flatten()
-        };
-        let accept_here = |farewell| match here() {
-            Some(keeper) => keeper.state().accept(farewell),
-            None => Some(farewell),
-        };
-        let refused = if is_asking {
-            self.state().accept(farewell).and_then(accept_here)
-        } else {
-            accept_here(farewell).and_then(|farewell| self.state().accept(farewell))
-        };
-        if let Some(farewell) = refused {
-            self.state().leave_to_another(farewell);
+        let stays = self.is_of_this_runtime() || is_asking && !self.is_gone();
+        // Without a manager, the keeper that is started here ends when it has done this.
+        let here = || Self::of_this_runtime(&self.shared, &self.keepers.upgrade().unwrap_or_default()).ok();
+        let left = if !stays && let Some(here) = here() { here.accept(farewell) } else { Some(farewell) };
+        if let Some(farewell) = left.and_then(|farewell| self.accept(farewell)) {
+            self.leave_to_another(farewell);
         }
     }
 
     /// Marks every lease as lost, and returns them all for release. Those of a parent process are left to it.
     pub(crate) fn give_up_all(&self) -> Vec<Arc<Lease>> {
-        let mut leases = self.state().schedule().take_leases();
-        for lease in &leases {
-            lease.lose(LostReason::Shutdown);
-        }
-        if self.state().is_of_parent() {
-            leases.clear();
-        }
-        leases
+        let leases = self.lose_all();
+        if self.is_of_parent() { Vec::new() } else { leases }
     }
 
     /// Waits until every owner that was left is released.
     pub(crate) async fn wait_until_idle(&self) {
-        loop {
-            let idle = self.state().idle.notified();
-            {
-                let owed = self.state().owed();
-                if self.state().is_gone() || (owed.is_idle && owed.farewells.is_empty()) {
-                    return;
-                }
-            }
-            idle.await;
-        }
+        self.unreleased.wait_until_none().await;
     }
+}
 
-    fn state(&self) -> &KeeperState {
-        &self.0.state
+impl Deref for Keeper {
+    type Target = KeeperState;
+
+    fn deref(&self) -> &KeeperState {
+        &self.0.0
     }
 }
 
 impl Drop for LastHandle {
     fn drop(&mut self) {
-        self.state.last_handle_gone();
+        self.0.is_closing.store(true, Ordering::Release);
+        self.0.wake_renewer.notify_one();
+        self.0.wake_releaser.notify_one();
+    }
+}
+
+impl KeeperState {
+    /// Whether this keeper's runtime is the current one.
+    pub(crate) fn is_of_this_runtime(&self) -> bool {
+        RuntimeId::current().is_ok_and(|current| current == self.runtime)
+    }
+
+    /// Whether this is a copy that a fork has made. Its leases are those of the parent.
+    fn is_of_parent(&self) -> bool {
+        self.process != seam::process_id()
+    }
+
+    fn is_gone(&self) -> bool {
+        self.is_gone.load(Ordering::Acquire)
+    }
+
+    /// Whether the tasks get nothing more to do.
+    fn is_over(&self) -> bool {
+        self.is_gone() || self.is_closing.load(Ordering::Acquire)
+    }
+
+    /// Closes the keeper when its task of farewells ends: every lease is lost, and every farewell is left to another
+    /// runtime, or to the ttl.
+    fn close(&self) {
+        self.is_gone.store(true, Ordering::Release);
+        self.wake_renewer.notify_one();
+        self.lose_all();
+        self.leave_all_to_another();
+    }
+}
+
+/// Sleeps until a task is woken, or until its time has come.
+async fn woken(wake: &Notify, at: Option<Instant>) {
+    match at {
+        Some(at) => _ = timeout_at(at, wake.notified()).await,
+        None => wake.notified().await,
     }
 }
 
@@ -214,10 +228,12 @@ mod tests {
 
     use super::*;
     use crate::{
+        clock::Moment,
+        error::LostReason,
         key::Key,
-        lease::Grant,
+        lease::Owner,
         options::Options,
-        store::{MemoryStore, retry::Resending},
+        store::{HandOver, MemoryStore, retry::Resending},
         token::OwnerToken,
     };
 
@@ -229,23 +245,22 @@ mod tests {
     }
 
     fn lease(sent: Moment) -> Arc<Lease> {
-        let owner = OwnerToken::random();
-        let grant = Grant { owner, fence: None, sent, lasts: TTL, lost_question: false, drift: None };
-        Arc::new(Lease::new(Key::new("lock", "k").unwrap(), &Options::new(TTL), &grant, sent))
+        let (key, owner) = (Key::new("lock", "k").unwrap(), Owner::new(OwnerToken::random()));
+        Lease::new(&key, &Options::new(TTL), &owner, &HandOver::new(sent, TTL), None, sent)
     }
 
     /// Lets leases come and go. The task runs when a lease has gone, as it may on another core. Answers how
     /// often the task has looked through its lists.
     async fn rounds_of_cycles(keeper: &Keeper, cycles: usize) -> usize {
-        let before = keeper.state().schedule().rounds;
+        let before = keeper.schedule.lock().rounds;
         for _ in 0..cycles {
             let sent = Moment::now();
             let lease = lease(sent);
-            keeper.track(&lease, sent);
+            keeper.track(&lease, sent.at);
             keeper.untrack(&lease);
             yield_now().await;
         }
-        keeper.state().schedule().rounds - before
+        keeper.schedule.lock().rounds - before
     }
 
     /// No fault is known after which the task ends before its runtime.
@@ -253,10 +268,10 @@ mod tests {
     async fn a_keeper_whose_task_has_ended_is_started_again() {
         let (shared, keepers) = (Arc::new(Shared::new(Box::new(MemoryStore::new()), None)), Arc::default());
         let here = || Keeper::of_this_runtime(&shared, &keepers).unwrap();
-        drop(Releaser(Arc::clone(&here().0.state)));
+        here().close();
         let sent = Moment::now();
         let (keeper, lease) = (here(), lease(sent));
-        keeper.track(&lease, sent);
+        keeper.track(&lease, sent.at);
         assert!(lease.status(sent).is_ok() && lease.has_alarm());
         // The store does not know the lease, which only a task that runs finds out.
         sleep(TTL / 2).await;
@@ -278,11 +293,11 @@ mod tests {
             let sent = Moment::now();
             let lease = lease(sent);
             let farewell = lease.farewell(sent);
-            let command = Resending::new(keeper.shared().store.release(&farewell.key, &farewell.owner));
+            let command = Resending::new(keeper.shared.store.release(&farewell.key, &farewell.owner));
             keeper.see_off(Farewell { sent: Some(Sent::Release { command, lease }), ..farewell });
             yield_now().await;
         }
-        let rounds = keeper.state().owed().rounds;
+        let rounds = keeper.owed.lock().rounds;
         assert!(rounds <= 10, "{rounds} rounds of the task for 1000 releases");
     }
 
@@ -291,9 +306,9 @@ mod tests {
         let keeper = keeper();
         rounds_of_cycles(&keeper, 1).await;
         sleep(TTL).await;
-        let rounds = keeper.state().schedule().rounds;
+        let rounds = keeper.schedule.lock().rounds;
         sleep(TTL * 100).await;
-        assert_eq!(keeper.state().schedule().rounds, rounds);
+        assert_eq!(keeper.schedule.lock().rounds, rounds);
         assert!(rounds_of_cycles(&keeper, 1).await > 0);
     }
 }

@@ -1,239 +1,211 @@
 //! The lease as this process knows it: shared by its guard, its body and its keeper.
 //!
-//! - [`validity`](self::validity) is the arithmetic: how long a lease may be believed in.
-//! - [`life`] says what the store may have of an owner, and when that is released. [`farewell`] is what the keeper
-//!   needs for that when the caller has gone.
-//! - [`report`] tells how near a lease was to being lost, and how it ended.
-//! - [`schedule`] says when the keeper has something to do for a lease.
-//! - [`LocalHandOver`] passes a lease to another task of this runtime.
+//! A lease is valid until its [`validity`] has passed since its latest confirmed acquire or renewal was *sent*, and
+//! until `max_hold` at the most. Whoever looks at it later marks it as lost, and a lease that was lost stays lost.
+//!
+//! [`life`] says what the store may have of an owner, before and after its lease, and when that is released.
 
 use std::{
+    mem::replace,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{
-        Arc, MutexGuard, OnceLock,
-        atomic::{AtomicBool, AtomicU32, Ordering},
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
-use tokio::{
-    sync::{Notify, futures::Notified},
-    time::Instant,
-};
+use tokio::{sync::Notify, time::Instant};
 
 use crate::{
     clock::Moment,
     error::{LockError, LostReason},
-    events::{self, HoldSpan},
+    events::{self, Hold, HoldSpan},
     key::Key,
-    options::{OnLost, Options, Release},
+    limits::{KEEP_FENCE_EVERY, RENEWALS_PER_TTL},
+    options::Options,
     seam::{self, Counted},
     store::HandOver,
-    sync::Mutex,
+    sync::{Count, Mutex},
     token::{FencingToken, OwnerToken},
 };
 
-mod farewell;
 mod life;
-mod report;
-mod schedule;
-mod validity;
 
-pub(crate) use farewell::{Farewell, Owner, Question, Sent};
-pub(crate) use life::{Action, Event, Life, Stage};
-use report::Ended;
-pub(crate) use report::Ending;
-pub use report::LeaseHealth;
-use validity::validity;
+pub(crate) use life::{Action, Event, Farewell, Life, Owner, Question, Sent, Stage};
+
+/// What the local clock may be wrong by over one ttl: the ttl's hundredth and 2 ms, as the Redlock
+/// description has it.
+fn drift(ttl: Duration) -> Duration {
+    ttl / 100 + Duration::from_millis(2)
+}
+
+/// How long a lease may be believed in, counted from before it was asked for: the server started its clock
+/// somewhere between the question and the answer.
+fn validity(ttl: Duration) -> Duration {
+    ttl.saturating_sub(drift(ttl))
+}
 
 /// A granted lease.
 pub(crate) struct Lease {
     pub(crate) key: Key,
     pub(crate) owner: OwnerToken,
     pub(crate) fence: Option<FencingToken>,
-    pub(crate) ttl: Duration,
-    pub(crate) on_lost: OnLost,
-    pub(crate) release: Release,
-    /// For how long the work is done after a release; `None` if that is not noted.
-    pub(crate) once: Option<Duration>,
+    pub(crate) options: Options,
+    /// When the grant was heard of.
+    pub(crate) granted: Moment,
     /// See [`Life::lost_question`].
     pub(crate) lost_question: bool,
-    granted: Moment,
     /// The next lease of a call for several keys, which learns of the loss of this one.
     pub(crate) above: OnceLock<Arc<Lease>>,
-    at_least: Duration,
-    is_handed_out: AtomicBool,
-    /// See [`LeaseHealth::drift`].
-    drift: Option<f64>,
-    /// How long the lease may be held in all, counted from the grant.
-    max_hold: Option<Duration>,
-    /// Set when nothing is left to release: by a confirmed release, or when a clean-up or another task has
-    /// taken over.
+    /// A shutdown has released the lease, and leaves its guard nothing to do.
     pub(crate) released: AtomicBool,
-    /// How many bodies run under the lease.
-    bodies: AtomicU32,
-    /// Notified when the last body has ended.
-    empty: Notify,
-    span: HoldSpan,
-    /// Notified when the lease is lost.
-    is_lost: Notify,
-    state: Mutex<LeaseState>,
+    /// The bodies that run under the lease.
+    pub(crate) bodies: Count,
+    pub(crate) span: HoldSpan,
+    /// Notified when the lease is [lost](Self::lose). Whoever listens before it reads the status misses nothing.
+    pub(crate) loss: Notify,
+    is_handed_out: AtomicBool,
+    /// The end of `max_hold`.
+    hold_until: Option<Instant>,
+    state: Mutex<State>,
     _counted: Counted<{ seam::LEASES }>,
 }
 
-struct LeaseState {
-    /// The moment before the latest confirmed acquire or renewal was sent. Set with `lasts` and `valid`.
+struct State {
+    /// The moment before the latest confirmed acquire or renewal was sent.
     sent: Moment,
     /// How long the lease lasts from `sent`: the ttl, or less after a hand-over that was not renewed yet.
     lasts: Duration,
-    /// How long the lease may be believed in from `sent`.
-    valid: Duration,
-    /// When the store's counter of a fenced lease was last told to last. Set by the grant and by
-    /// [`Lease::fence_to_keep`].
+    /// The end of the validity, unless the host is suspended after `sent`.
+    valid_until: Instant,
+    /// When the store's counter of a fenced lease was last told to last.
     fence_kept: Instant,
-    /// The least that was left of the validity when a renewal was confirmed. Each confirmation lowers it.
-    least_margin: Duration,
-    /// The longest pause that was seen. A poll of a body and the keeper raise it.
-    longest_pause: Duration,
-    /// Whether the keeper renews the lease for as long as it is held.
-    renews: bool,
-    /// Why the lease was lost. Set once, never cleared.
+    /// Its margin is that of the renewals so far.
+    health: LeaseHealth,
     lost: Option<LostReason>,
-    /// The loss was reported, or the guard has ended. Set by `take_loss`, never cleared.
+    /// The loss was reported, or the guard has ended.
     is_loss_reported: bool,
-    /// The end of the hold. Set by the first call of `end_hold`, never cleared.
-    ended: Option<Ended>,
-    /// How the hold ended, unless the lease was lost. Set by `set_ending` when the release has its answer.
-    ending: Ending,
-    /// A loss that a test has planned. Set before the lease has a guard. [`Lease::status`] takes it.
+    /// A loss that a test has planned. [`Lease::status`] takes it.
     #[cfg(feature = "testing")]
     planned_loss: Option<LostReason>,
-    /// Where the keeper's schedule has the lease. Only the keeper sets and clears it.
+    /// Where the keeper's schedule has the lease.
     alarm: Option<Alarm>,
 }
 
 /// A place in the keeper's schedule. The number tells leases of one instant apart.
 pub(crate) type Alarm = (Instant, u64);
 
-/// The parts of a grant that the store answered.
-pub(crate) struct Grant {
-    pub(crate) owner: OwnerToken,
-    pub(crate) fence: Option<FencingToken>,
-    /// A moment not later than the grant.
-    pub(crate) sent: Moment,
-    pub(crate) lasts: Duration,
-    /// See [`Life::lost_question`].
-    pub(crate) lost_question: bool,
-    /// See [`LeaseHealth::drift`].
-    pub(crate) drift: Option<f64>,
+impl State {
+    /// What is left of the validity.
+    fn left(&self, now: Moment) -> Duration {
+        self.valid_until.saturating_duration_since(now.counted_from(self.sent))
+    }
 }
 
 impl Lease {
-    /// A lease whose grant was heard of at `heard`.
-    pub(crate) fn new(key: Key, options: &Options, grant: &Grant, heard: Moment) -> Self {
-        let Grant { sent, lasts, .. } = *grant;
-        Self {
-            owner: grant.owner,
+    /// The lease of a grant that was heard of `now`, with the [`drift`](LeaseHealth::drift) that the grant shows.
+    pub(crate) fn new(
+        key: &Key,
+        options: &Options,
+        owner: &Owner,
+        grant: &HandOver,
+        drift: Option<f64>,
+        now: Moment,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            span: HoldSpan::begin(key),
+            key: key.at_permit(grant.permit),
+            owner: owner.token,
             fence: grant.fence,
-            ttl: options.ttl,
-            on_lost: options.on_lost,
-            release: options.release,
-            once: options.once,
-            lost_question: grant.lost_question,
-            granted: heard,
+            options: *options,
+            granted: now,
+            lost_question: owner.life.lost_question,
             above: OnceLock::new(),
-            at_least: options.at_least,
-            is_handed_out: AtomicBool::new(false),
-            drift: grant.drift,
-            max_hold: options.max_hold,
             released: AtomicBool::new(false),
-            bodies: AtomicU32::new(0),
-            empty: Notify::new(),
-            span: HoldSpan::begin(&key),
-            key,
-            is_lost: Notify::new(),
-            state: Mutex::new(LeaseState {
-                sent,
-                lasts,
-                valid: validity(lasts),
-                fence_kept: heard.at,
-                least_margin: Duration::MAX,
-                longest_pause: Duration::ZERO,
-                renews: options.renew,
+            bodies: Count::default(),
+            loss: Notify::new(),
+            is_handed_out: AtomicBool::new(false),
+            // A deadline that overflows `Instant` counts as no deadline.
+            hold_until: options.max_hold.and_then(|hold| now.at.checked_add(hold)),
+            state: Mutex::new(State {
+                sent: grant.since,
+                lasts: grant.lasts,
+                valid_until: grant.since.at + validity(grant.lasts),
+                fence_kept: now.at,
+                health: LeaseHealth { margin: Duration::MAX, longest_pause: Duration::ZERO, drift },
                 lost: None,
                 is_loss_reported: false,
-                ended: None,
-                ending: Ending::default(),
                 #[cfg(feature = "testing")]
                 planned_loss: None,
                 alarm: None,
             }),
             _counted: Counted::default(),
-        }
+        })
     }
 
-    /// When the grant was heard of.
-    pub(crate) fn granted_at(&self) -> Instant {
-        self.granted.at
-    }
-
-    /// What is left of the validity, or why the lease was lost. A lease that was lost once stays lost.
-    pub(crate) fn status(&self, now: Moment) -> Result<Duration, LostReason> {
-        self.status_with_plan(&mut self.state(), now)
-    }
-
-    /// The status, after the loss that a test has planned.
-    fn status_with_plan(&self, state: &mut LeaseState, now: Moment) -> Result<Duration, LostReason> {
+    /// Whether the lease is valid, or why it was lost.
+    pub(crate) fn status(&self, now: Moment) -> Result<(), LostReason> {
+        let mut state = self.state.lock();
         #[cfg(feature = "testing")]
         if let Some(reason) = state.planned_loss.take() {
             state.lost.get_or_insert(reason);
         }
-        self.status_of(state, now)
+        self.status_of(&mut state, now)
     }
 
-    /// # Errors
-    /// When the lease was lost.
+    fn status_of(&self, state: &mut State, now: Moment) -> Result<(), LostReason> {
+        if self.hold_until.is_some_and(|until| now.counted_from(self.granted) >= until) {
+            state.lost.get_or_insert(LostReason::MaxHold);
+        } else if now.counted_from(state.sent) >= state.valid_until {
+            state.lost.get_or_insert(LostReason::Expired);
+        }
+        state.lost.map_or(Ok(()), Err)
+    }
+
+    /// The [`status`](Self::status) of now, as a caller is told.
     pub(crate) fn check(&self) -> Result<(), LockError> {
-        self.lost_or_valid(self.status(Moment::now()))
+        self.status(Moment::now()).map_err(|reason| self.lost_error(reason))
     }
 
     /// As [`check`](Self::check), before a poll of the body. A planned loss comes after its first poll.
     pub(crate) fn check_before_poll(&self, now: Moment) -> Result<(), LockError> {
-        let status = self.status_of(&mut self.state(), now);
-        self.lost_or_valid(status)
+        self.status_of(&mut self.state.lock(), now).map_err(|reason| self.lost_error(reason))
     }
 
-    fn lost_or_valid(&self, status: Result<Duration, LostReason>) -> Result<(), LockError> {
-        status.map(drop).map_err(|reason| self.lost_error(reason))
+    /// As [`check`](Self::check), after a poll of the body that has begun at `began`.
+    pub(crate) fn check_after_poll(&self, began: Instant) -> Result<(), LockError> {
+        let now = Moment::now();
+        self.note_pause(now.at - began);
+        self.status(now).map_err(|reason| self.lost_error(reason))
     }
 
-    fn status_of(&self, state: &mut LeaseState, now: Moment) -> Result<Duration, LostReason> {
-        if let Some(reason) = state.lost {
-            return Err(reason);
-        }
-        let valid = state.valid.saturating_sub(now.since(state.sent));
-        let hold = self.max_hold.map(|hold| hold.saturating_sub(now.since(self.granted)));
-        let reason = if hold.is_some_and(|hold| hold.is_zero()) {
-            LostReason::MaxHold
-        } else if valid.is_zero() {
-            LostReason::Expired
-        } else {
-            return Ok(hold.map_or(valid, |hold| hold.min(valid)));
-        };
-        state.lost = Some(reason);
-        Err(reason)
+    pub(crate) fn lost_error(&self, reason: LostReason) -> LockError {
+        LockError::Lost { key: self.key.name().to_owned(), reason }
     }
 
-    /// Marks the lease as lost, unless it was lost before, and wakes the futures of
-    /// [`until_lost`](Self::until_lost) of this lease and of those above it.
+    /// For how long the lease is valid if nothing happens; zero if it is lost.
+    pub(crate) fn remaining(&self, now: Moment) -> Duration {
+        let left = self.status(now).map(|()| self.state.lock().left(now)).unwrap_or_default();
+        self.hold_until.map_or(left, |until| left.min(until - now.counted_from(self.granted)))
+    }
+
+    /// The instant at which the lease is lost if nothing happens.
+    pub(crate) fn deadline(&self) -> Instant {
+        let valid_until = self.state.lock().valid_until;
+        self.hold_until.map_or(valid_until, |until| until.min(valid_until))
+    }
+
+    /// Marks the lease as lost, unless it was lost before, and wakes those who wait for the loss of this lease or
+    /// of one above it.
     pub(crate) fn lose(&self, reason: LostReason) {
-        self.state().lost.get_or_insert(reason);
+        self.state.lock().lost.get_or_insert(reason);
         self.wake();
     }
 
     fn wake(&self) {
         // A waker that panics must not end the keeper's task, which calls this.
-        let _ = catch_unwind(AssertUnwindSafe(|| self.is_lost.notify_waiters()));
+        let _ = catch_unwind(AssertUnwindSafe(|| self.loss.notify_waiters()));
         if let Some(above) = self.above.get() {
             above.wake();
         }
@@ -243,59 +215,81 @@ impl Lease {
     /// lease, or when its guard is first asked.
     #[cfg(feature = "testing")]
     pub(crate) fn plan_loss(&self, reason: LostReason) {
-        self.state().planned_loss = Some(reason);
+        self.state.lock().planned_loss = Some(reason);
     }
+}
 
-    /// Whether a body runs under the lease.
-    #[cfg(feature = "testing")]
-    pub(crate) fn has_body(&self) -> bool {
-        self.bodies.load(Ordering::Acquire) > 0
-    }
-
+/// Renewal.
+impl Lease {
     /// Prolongs the lease: a renewal that was sent at `sent` was confirmed. A lease that is lost stays lost.
     pub(crate) fn confirm(&self, sent: Moment, now: Moment) {
-        let mut state = self.state();
+        let (mut state, ttl) = (self.state.lock(), self.options.ttl);
         // Answers may overtake each other.
         if self.status_of(&mut state, now).is_ok() && sent.at >= state.sent.at {
-            let left = state.valid.saturating_sub(now.since(state.sent));
-            state.least_margin = state.least_margin.min(left);
-            (state.sent, state.lasts, state.valid) = (sent, self.ttl, validity(self.ttl));
+            state.health.margin = state.health.margin.min(state.left(now));
+            (state.sent, state.lasts, state.valid_until) = (sent, ttl, sent.at + validity(ttl));
         }
     }
 
-    pub(crate) fn lost_error(&self, reason: LostReason) -> LockError {
-        LockError::Lost { key: self.key.name().to_owned(), reason }
-    }
-
-    /// Ends when the lease is [lost](Self::lose). Made before the status is read, it misses nothing.
-    pub(crate) fn until_lost(&self) -> Notified<'_> {
-        self.is_lost.notified()
-    }
-
-    /// Until when the key is to be kept for `at_least`; `None` if that time is over.
-    pub(crate) fn keep_until(&self, now: Moment) -> Option<Instant> {
-        if self.at_least.is_zero() || !self.is_handed_out.load(Ordering::Relaxed) {
-            return None;
+    /// When the keeper next has something to do: when this part of the renewal interval has passed since `sent`,
+    /// or at the deadline.
+    pub(crate) fn next_alarm(&self, sent: Instant, part: f64) -> Instant {
+        let deadline = self.deadline();
+        if !self.is_to_be_renewed() {
+            return deadline;
         }
-        let rest = self.at_least.saturating_sub(now.since(self.granted));
-        (!rest.is_zero()).then(|| now.at + rest)
+        deadline.min(sent + (self.state.lock().lasts / RENEWALS_PER_TTL).mul_f64(part))
     }
 
+    /// Whether the keeper has to renew the lease: always, or once.
+    pub(crate) fn is_to_be_renewed(&self) -> bool {
+        // `max_hold` and `renew = false` end the last of several leases, and the others with it.
+        self.are_all_above_valid()
+            // A store may hand a lease over that lasts for less than its ttl. It is renewed once even with
+            // `renew = false`.
+            && (self.options.renew || self.state.lock().lasts < self.options.ttl)
+    }
+
+    fn are_all_above_valid(&self) -> bool {
+        self.above.get().is_none_or(|above| above.check().is_ok() && above.are_all_above_valid())
+    }
+
+    /// The fencing token whose counter is due to be told to last, if it is. The caller tells the store.
+    pub(crate) fn fence_to_keep(&self, now: Instant) -> Option<FencingToken> {
+        let fence = self.fence?;
+        let mut state = self.state.lock();
+        let is_due = now.saturating_duration_since(state.fence_kept) >= KEEP_FENCE_EVERY;
+        is_due.then(|| {
+            state.fence_kept = now;
+            fence
+        })
+    }
+
+    /// Whether a keeper has the lease in its schedule.
+    pub(crate) fn has_alarm(&self) -> bool {
+        self.state.lock().alarm.is_some()
+    }
+
+    /// Puts the place in the keeper's schedule down, and gives back the one before.
+    pub(crate) fn set_alarm(&self, alarm: Option<Alarm>) -> Option<Alarm> {
+        replace(&mut self.state.lock().alarm, alarm)
+    }
+}
+
+/// The end of the hold, and what is reported of it.
+impl Lease {
     /// Lets `at_least` count. Until then a key is free at once that is given back because another one is held.
     pub(crate) fn hand_out(&self) {
         self.is_handed_out.store(true, Ordering::Relaxed);
     }
 
-    /// The instant at which the lease is lost if nothing happens.
-    pub(crate) fn deadline(&self) -> Instant {
-        self.deadline_of(&self.state())
-    }
-
-    fn deadline_of(&self, state: &LeaseState) -> Instant {
-        let valid_until = state.sent.at + state.valid;
-        // A deadline that overflows `Instant` counts as no deadline.
-        let hold_until = self.max_hold.and_then(|hold| self.granted.at.checked_add(hold));
-        hold_until.map_or(valid_until, |until| until.min(valid_until))
+    /// Until when the key is to be kept for `at_least`; `None` if that time is over.
+    pub(crate) fn keep_until(&self, now: Moment) -> Option<Instant> {
+        if self.options.at_least.is_zero() || !self.is_handed_out.load(Ordering::Relaxed) {
+            return None;
+        }
+        let rest = self.options.at_least.saturating_sub(now.since(self.granted));
+        (!rest.is_zero()).then(|| now.at + rest)
     }
 
     /// The farewell of its owner.
@@ -303,68 +297,104 @@ impl Lease {
         Farewell {
             key: self.key.clone(),
             owner: self.owner,
-            ttl: self.ttl,
+            ttl: self.options.ttl,
             life: Life { stage: Stage::Holds, lost_question: self.lost_question },
             sent: None,
             keep_until: self.keep_until(now),
         }
     }
 
-    /// The rest of that once the lease was released: a question that was never answered may still take the key.
-    pub(crate) fn rest_of_farewell(&self, now: Moment) -> Option<Farewell> {
-        let life = Life { stage: Stage::Idle, lost_question: true };
-        self.lost_question.then(|| Farewell { life, ..self.farewell(now) })
-    }
-
-    /// Reports that the release has found the key deleted or with another owner.
-    pub(crate) fn report_not_owner(&self) {
-        events::lost(&self.key, self.span(), LostReason::NotOwner);
-    }
-
     /// The lease for another task of this runtime; `None` if too little of it is left, or if it must end with
     /// its holder.
-    pub(crate) fn local_hand_over(&self, now: Moment) -> Option<LocalHandOver> {
-        let left = self.status(now).ok()?;
-        if self.lost_question || self.keep_until(now).is_some() {
-            return None;
+    pub(crate) fn local_hand_over(&self, now: Moment) -> Option<HandOver> {
+        let State { sent, lasts, .. } = *self.state.lock();
+        let is_worth_it = self.remaining(now) > lasts / 2;
+        (is_worth_it && !self.lost_question && self.keep_until(now).is_none())
+            .then(|| HandOver::new(sent, lasts).left_at(Some(now)))
+    }
+
+    /// Notes how long a poll of a body took, or by how much the keeper woke late.
+    pub(crate) fn note_pause(&self, pause: Duration) {
+        let health = &mut self.state.lock().health;
+        health.longest_pause = health.longest_pause.max(pause);
+    }
+
+    /// How near the lease was to being lost.
+    pub(crate) fn health(&self, now: Moment) -> LeaseHealth {
+        let mut state = self.state.lock();
+        let margin = match self.status_of(&mut state, now) {
+            // Not of `max_hold`, nor of a shutdown: a longer ttl would not change when these end the lease.
+            Err(LostReason::Expired | LostReason::NotOwner) => Duration::ZERO,
+            _ => state.health.margin.min(state.left(now)),
+        };
+        LeaseHealth { margin, ..state.health }
+    }
+
+    /// Ends the lease for good. Reports a loss that came before, once, and returns whether there was one.
+    pub(crate) fn close(&self) -> bool {
+        let mut state = self.state.lock();
+        let (lost, is_reported) = (state.lost, replace(&mut state.is_loss_reported, true));
+        // For a call chain that still has the body.
+        state.lost.get_or_insert(LostReason::Expired);
+        drop(state);
+        if let Some(reason) = lost
+            && !is_reported
+        {
+            events::lost(&self.key, &self.span, reason);
         }
-        let LeaseState { sent, lasts, .. } = *self.state();
-        let lease = HandOver::new(sent, lasts);
-        (left > lasts / 2).then_some(LocalHandOver { owner: self.owner, lease: lease.left_at(Some(now)) })
+        lost.is_some()
     }
 
-    /// A body begins to run under this lease.
-    pub(crate) fn body_began(&self) {
-        self.bodies.fetch_add(1, Ordering::AcqRel);
-    }
-
-    /// A body has ended that ran under this lease.
-    pub(crate) fn body_ended(&self) {
-        if self.bodies.fetch_sub(1, Ordering::AcqRel) == 1 {
-            self.empty.notify_waiters();
+    /// Closes the lease, and reports how it was held until `ended`. The `outcome` is that of its release.
+    pub(crate) fn end_hold(&self, ended: Moment, outcome: &'static str) {
+        let health = events::is_heard().then(|| self.health(ended));
+        let outcome = if self.close() { "lost" } else { outcome };
+        if let Some(LeaseHealth { margin, longest_pause, drift }) = health {
+            let hold = Hold { outcome, held: ended.since(self.granted), margin, longest_pause, drift };
+            events::released(&self.key, &self.span, &hold);
         }
-    }
-
-    /// Waits until no body runs under this lease.
-    pub(crate) async fn wait_until_empty(&self) {
-        loop {
-            let empty = self.empty.notified();
-            if self.bodies.load(Ordering::Acquire) == 0 {
-                return;
-            }
-            empty.await;
-        }
-    }
-
-    fn state(&self) -> MutexGuard<'_, LeaseState> {
-        self.state.lock()
     }
 }
 
-/// A lease that its holder leaves to another task of this runtime, without a command to the store.
+/// How near a lease was to being lost, as far as this process has measured it anyway: see
+/// [`LockGuard::health`](crate::LockGuard::health).
 ///
-/// The owner token stays the same, so for the store nothing has changed.
-pub(crate) struct LocalHandOver {
-    pub(crate) owner: OwnerToken,
-    pub(crate) lease: HandOver,
+/// Leases exclude other holders while pauses are short beside the ttl and clocks run at about the same speed.
+/// Here a program sees that fail before two holders overlap.
+#[derive(Debug, Clone, Copy, PartialEq)]
+#[non_exhaustive]
+pub struct LeaseHealth {
+    /// The least that was ever left of the lease's validity: when a renewal was confirmed, and now or at the
+    /// release. Zero if the lease ran out, or was another owner's. What [`max_hold`] leaves does not count.
+    ///
+    /// A lease that is renewed in time keeps about two thirds of its ttl. Close to zero, raise the ttl.
+    ///
+    /// [`max_hold`]: crate::LockRequest::max_hold
+    pub margin: Duration,
+    /// The longest pause that was seen: a poll of a body that blocked its thread, or the keeper's task that
+    /// woke late because the runtime or the process stood still. A timer is late by a millisecond as a rule.
+    ///
+    /// Polls of a body that finishes even if its lease is lost are not measured.
+    pub longest_pause: Duration,
+    /// By how much more time has passed on the server's clock than on this host's, between two fenced grants
+    /// of this manager that are up to a minute apart, as a share of that time; negative if less time has
+    /// passed. Only what the round trips cannot explain counts, so that it is zero as a rule.
+    ///
+    /// A lease allows for a hundredth of its ttl and 2 ms, so 0.01 is too much. A step of the server's clock
+    /// shows as a large value. `None` without [`fenced`](crate::LockRequest::fenced), for the first such
+    /// grant, and where the store's fencing tokens are not its server's clock, as on a quorum.
+    pub drift: Option<f64>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn validity_is_the_ttl_less_the_drift() {
+        assert_eq!(validity(Duration::from_secs(30)), Duration::from_millis(29_698));
+        assert_eq!(validity(Duration::from_millis(10)), Duration::from_micros(7_900));
+        assert_eq!(validity(Duration::from_millis(2)), Duration::ZERO);
+        assert_eq!(validity(Duration::ZERO), Duration::ZERO);
+    }
 }

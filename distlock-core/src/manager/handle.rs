@@ -153,7 +153,7 @@ impl LockManager {
         let release = |lease: Arc<Lease>| {
             let keeper = keeper.as_ref();
             async move {
-                if timeout_at(lease.deadline(), lease.wait_until_empty()).await.is_ok()
+                if timeout_at(lease.deadline(), lease.bodies.wait_until_none()).await.is_ok()
                     && let Ok(keeper) = keeper
                 {
                     lease.released.store(true, Ordering::Release);
@@ -163,7 +163,7 @@ impl LockManager {
         };
         future::join_all(keepers.iter().flat_map(Keeper::give_up_all).map(release)).await;
         // Each ends when its command is answered, and leaves the rest to a keeper. Its task may stand still.
-        let _ = timeout(self.inner.response_timeout, shared.wait_for_calls()).await;
+        let _ = timeout(self.inner.response_timeout, shared.calls.wait_until_none()).await;
         if let Ok(keeper) = &keeper {
             keeper.wait_until_idle().await;
         }
@@ -204,7 +204,7 @@ impl LockManager {
     pub async fn drain(&self, patience: Duration) {
         self.refuse_calls(Phase::Draining);
         // Bodies that take longer are told by the shutdown.
-        let _ = timeout(patience, self.shared().wait_for_guards()).await;
+        let _ = timeout(patience, self.shared().guards.wait_until_none()).await;
         self.shutdown().await;
     }
 
@@ -213,7 +213,7 @@ impl LockManager {
         self.shared().enter(phase);
         let keepers = self.inner.keepers.all();
         for keeper in &keepers {
-            keeper.wait_queues().wake_all();
+            keeper.wait_queues.wake_all();
         }
         keepers
     }

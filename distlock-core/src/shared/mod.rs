@@ -1,30 +1,37 @@
-//! What all parts of one manager share, in every runtime: the store and the counters.
+//! What all parts of one manager share, in every runtime: the store, releases and renewals as commands to it, and
+//! the counters.
 //!
-//! - `commands` has releases and renewals.
 //! - `server_clock` compares the server's clock with this host's.
 //! - `test_leases` has the leases that a test looks at and loses.
 
 use std::{
     fmt,
-    sync::atomic::{AtomicU8, AtomicU64, AtomicUsize, Ordering},
+    sync::atomic::{AtomicU8, AtomicU64, Ordering},
+    time::Duration,
 };
 
-use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use crate::{
+    clock::Moment,
     error::StoreError,
     events,
     key::Key,
-    store::Store,
+    lease::Lease,
+    store::{Store, StoreFuture, retry::send_with_retries},
+    sync::Count,
     token::{Label, OwnerToken},
+    wait_queue::WaitQueue,
 };
 
-mod commands;
 mod server_clock;
 #[cfg(feature = "testing")]
 mod test_leases;
 
 use server_clock::ServerClock;
+
+/// With less than this left of `at_least`, the key is released. Servers count whole milliseconds.
+const WORTH_KEEPING: Duration = Duration::from_millis(1);
 
 /// What a manager, its keepers and its guards share.
 pub(crate) struct Shared {
@@ -37,59 +44,16 @@ pub(crate) struct Shared {
     /// A [`Phase`], which only rises.
     phase: AtomicU8,
     /// The guards that there are, for which a drain waits.
-    guards: Present,
+    pub(crate) guards: Count,
     /// Acquires and releases of callers under way, for which a shutdown waits.
-    calls: Present,
+    pub(crate) calls: Count,
     /// The leases that a test looks at and loses, if the manager is a test's.
     #[cfg(feature = "testing")]
     pub(crate) test_leases: test_leases::TestLeases,
 }
 
-/// Counts what the end of a manager waits for.
-#[derive(Default)]
-struct Present {
-    number: AtomicUsize,
-    /// Notified when the number falls to zero after the end of the manager has begun.
-    none: Notify,
-}
-
-impl Present {
-    fn begin(&self) {
-        self.number.fetch_add(1, Ordering::SeqCst);
-    }
-
-    fn end(&self, shared: &Shared) {
-        // The two operations have one order for all threads. So either this thread sees the new phase, or the
-        // task that waits sees the new number.
-        if self.number.fetch_sub(1, Ordering::SeqCst) == 1 && shared.phase() != Phase::Running {
-            self.none.notify_waiters();
-        }
-    }
-
-    async fn wait_until_none(&self) {
-        loop {
-            // Made before the number is read, so that it misses no notification.
-            let none = self.none.notified();
-            if self.number.load(Ordering::SeqCst) == 0 {
-                return;
-            }
-            none.await;
-        }
-    }
-}
-
-/// Counts one acquire or release of a caller.
-pub(crate) struct CallCount<'a>(&'a Shared);
-
-impl Drop for CallCount<'_> {
-    fn drop(&mut self) {
-        self.0.calls.end(self.0);
-    }
-}
-
 /// How far the end of a manager has come.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd)]
-#[repr(u8)]
+#[derive(Clone, Copy)]
 pub(crate) enum Phase {
     Running,
     /// New calls are refused, and running bodies go on.
@@ -106,8 +70,8 @@ impl Shared {
             failed_releases: AtomicU64::new(0),
             server_clock: ServerClock::default(),
             phase: AtomicU8::new(Phase::Running as u8),
-            guards: Present::default(),
-            calls: Present::default(),
+            guards: Count::default(),
+            calls: Count::default(),
             #[cfg(feature = "testing")]
             test_leases: test_leases::TestLeases::default(),
         }
@@ -118,18 +82,8 @@ impl Shared {
         OwnerToken::draw(self.label)
     }
 
-    pub(crate) fn phase(&self) -> Phase {
-        match self.phase.load(Ordering::SeqCst) {
-            0 => Phase::Running,
-            1 => Phase::Draining,
-            _ => Phase::ShutDown,
-        }
-    }
-
-    /// # Errors
-    /// When the manager was shut down.
-    pub(crate) fn ensure_not_shut_down(&self) -> Result<(), StoreError> {
-        if self.phase() == Phase::ShutDown { Err(StoreError::shut_down()) } else { Ok(()) }
+    pub(crate) fn has_reached(&self, phase: Phase) -> bool {
+        self.phase.load(Ordering::SeqCst) >= phase as u8
     }
 
     /// Refuses calls from now on, as the phase says.
@@ -137,30 +91,43 @@ impl Shared {
         self.phase.fetch_max(phase as u8, Ordering::SeqCst);
     }
 
-    /// Called when a guard is made.
-    pub(crate) fn guard_began(&self) {
-        self.guards.begin();
+    /// Makes the release command. It names the contender of `queue`, which must belong to the runtime that
+    /// sends the command.
+    ///
+    /// Until `keep_until` the key stays taken. That is counted anew at each sending, so that a release that is tried
+    /// again does not keep the key longer.
+    pub(crate) fn send_release(
+        &self,
+        key: &Key,
+        owner: &OwnerToken,
+        keep_until: Option<Instant>,
+        queue: Option<&WaitQueue>,
+    ) -> StoreFuture<bool> {
+        let rest = keep_until.map(|until| until.saturating_duration_since(Instant::now()));
+        if let Some(rest) = rest.filter(|rest| *rest >= WORTH_KEEPING) {
+            return self.store.keep_taken(key, owner, rest);
+        }
+        match queue.and_then(WaitQueue::take_next) {
+            Some(next) => self.store.release_and_hand_over(key, owner, next),
+            None => self.store.release(key, owner),
+        }
     }
 
-    /// Called when a guard ends, after its release.
-    pub(crate) fn guard_ended(&self) {
-        self.guards.end(self);
-    }
-
-    /// Waits until there is no guard. Works after a drain has begun.
-    pub(crate) async fn wait_for_guards(&self) {
-        self.guards.wait_until_none().await;
-    }
-
-    /// Counts an acquire or a release of a caller until the value is dropped.
-    pub(crate) fn begin_call(&self) -> CallCount<'_> {
-        self.calls.begin();
-        CallCount(self)
-    }
-
-    /// Waits until no acquire and no release of a caller is under way. Works after a shutdown has begun.
-    pub(crate) async fn wait_for_calls(&self) {
-        self.calls.wait_until_none().await;
+    /// Renews a lease once for its whole ttl. Returns false if the key is not its owner's any more.
+    pub(crate) async fn renew(&self, lease: &Lease) -> Result<bool, StoreError> {
+        let (Lease { key, owner, options, .. }, sent) = (lease, Moment::now());
+        if let Some(fence) = lease.fence_to_keep(sent.at) {
+            // The lease does not depend on it: without the counter, the clock keeps tokens rising.
+            if let Err(error) = self.store.raise_fence(key, owner, fence).await {
+                events::fence_not_kept(key, &error);
+            }
+        }
+        let is_owner = send_with_retries(|| self.store.renew(key, owner, options.ttl)).await.0?;
+        if is_owner {
+            lease.confirm(sent, Moment::now());
+            events::renewed(key);
+        }
+        Ok(is_owner)
     }
 
     pub(crate) fn failed_releases(&self) -> u64 {

@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, MutexGuard, OnceLock, Weak},
 };
 
-use crate::{clock::Moment, error::LostReason, key::Key, lease::Lease, sync::Mutex};
+use crate::{error::LostReason, key::Key, lease::Lease, sync::Mutex};
 
 /// The leases that a test's manager has been granted, and the losses that the test has planned. Every other
 /// manager has none.
@@ -43,7 +43,8 @@ impl TestLeases {
     /// Loses the key's lease, or plans the loss of the next one.
     pub(crate) fn lose(&self, key: Key, reason: LostReason) {
         let mut state = self.state();
-        match state.lease(&key) {
+        let held = state.leases_of(&key).find(|lease| lease.check().is_ok());
+        match held {
             Some(lease) => lease.lose(reason),
             None => drop(state.planned.insert(key, reason)),
         }
@@ -51,10 +52,8 @@ impl TestLeases {
 
     /// Whether a body runs under the key's lease; `None` if no guard has the key.
     pub(crate) fn has_body(&self, key: &Key) -> Option<bool> {
-        let state = self.state();
         // A lease that was lost counts too: its guard or its body keeps the key until it is dropped.
-        let leases = state.leases.iter().filter_map(Weak::upgrade).filter(|lease| lease.key == *key);
-        leases.map(|lease| lease.has_body()).max()
+        self.state().leases_of(key).map(|lease| lease.bodies.number() > 0).max()
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -63,9 +62,7 @@ impl TestLeases {
 }
 
 impl State {
-    /// The key's lease, unless it was lost or released.
-    fn lease(&self, key: &Key) -> Option<Arc<Lease>> {
-        let mut leases = self.leases.iter().filter_map(Weak::upgrade);
-        leases.find(|lease| lease.key == *key && lease.status(Moment::now()).is_ok())
+    fn leases_of(&self, key: &Key) -> impl Iterator<Item = Arc<Lease>> {
+        self.leases.iter().filter_map(Weak::upgrade).filter(move |lease| lease.key == *key)
     }
 }

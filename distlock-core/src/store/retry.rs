@@ -2,8 +2,12 @@
 
 use std::{
     future::poll_fn,
+    panic::{AssertUnwindSafe, catch_unwind},
     task::{Context, Poll},
 };
+
+use futures_util::FutureExt;
+use tokio::task::unconstrained;
 
 use super::contract::StoreFuture;
 use crate::error::{StoreError, StoreErrorKind};
@@ -80,4 +84,10 @@ pub(crate) async fn send_with_retries<T>(send: impl Fn() -> StoreFuture<T>) -> (
     let mut command = Resending::new(send());
     let answer = poll_fn(|cx| command.poll(cx, &send)).await;
     (answer, command.was_resent())
+}
+
+/// Polls a command once, for a caller that does not wait: its answer wakes nobody, and a panic is no answer.
+pub(crate) fn poll_once<T>(poll: impl FnMut(&mut Context<'_>) -> Poll<T>) -> Option<T> {
+    // The task may have used up its budget, without which nothing would be sent or received.
+    catch_unwind(AssertUnwindSafe(|| unconstrained(poll_fn(poll)).now_or_never())).ok()?
 }

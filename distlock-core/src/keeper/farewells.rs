@@ -1,0 +1,302 @@
+//! Releases owners whose callers have gone. [`Life`](crate::lease::Life) says when; the commands are sent here.
+
+use std::{
+    collections::VecDeque,
+    future::{pending, poll_fn},
+    panic::AssertUnwindSafe,
+    sync::Arc,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::{KeeperState, woken};
+use crate::{
+    error::{LostReason, StoreError},
+    events,
+    lease::{Action, Event, Farewell, Sent},
+    shared::Phase,
+    store::{
+        Acquired,
+        retry::{poll_once, send_with_retries},
+    },
+    sync::Count,
+};
+
+/// How long a release that was sent may wait for the task, if no task waits for its key. So a loop that
+/// releases in the background does not wake another thread each time.
+const SENT_RELEASES_WAIT: Duration = Duration::from_millis(1);
+
+/// How many owners are released at a time whose first release has no answer. Their callers do not wait, and other
+/// commands of the runtime share the connection.
+const RELEASES_AT_ONCE: usize = 128;
+
+/// After this long without any answer, twice as many releases may be in flight: a server, or one of several, may
+/// hang.
+const ANSWERED_WITHIN: Duration = Duration::from_millis(250);
+
+/// For how long the end of a program tries again what the server refuses for a reason that waiting does not
+/// mend.
+const REFUSED_AT_THE_END: Duration = Duration::from_secs(5);
+
+/// The farewells that the task has not come to.
+#[derive(Default)]
+pub(super) struct Owed {
+    farewells: VecDeque<Farewell>,
+    /// When the task looks at releases that were sent; `None` for not at all.
+    looks_at: Option<Instant>,
+    /// How often the task has looked through the list.
+    #[cfg(test)]
+    pub(super) rounds: usize,
+}
+
+impl KeeperState {
+    /// Takes a farewell, or gives it back if no task is left for it.
+    pub(super) fn accept(&self, farewell: Farewell) -> Option<Farewell> {
+        // Few releases take a second command. It is sent when the task has come to the first one's answer.
+        let is_sent = matches!(farewell.sent, Some(Sent::Release { .. }));
+        let can_wait = is_sent && self.wait_queues.find(&farewell.key).is_none();
+        let mut owed = self.owed.lock();
+        if self.is_gone() {
+            return Some(farewell);
+        }
+        self.unreleased.begin();
+        owed.farewells.push_back(farewell);
+        if can_wait {
+            if owed.looks_at.is_some() {
+                return None;
+            }
+            owed.looks_at = Some(Instant::now() + SENT_RELEASES_WAIT);
+        }
+        drop(owed);
+        self.wake_releaser.notify_one();
+        None
+    }
+
+    /// The task of farewells, on the runtime of the callers. `_closing` is dropped with it.
+    pub(super) async fn release_all(self: Arc<Self>, _closing: impl Sized) {
+        // The farewells whose first release has no answer. One that has failed may wait for long, and does not hold
+        // up others.
+        let unanswered = Count::default();
+        let mut in_flight = FuturesUnordered::new();
+        // Those that are released, and of which a question may come late. A shutdown does not wait for them.
+        let mut lingering = FuturesUnordered::new();
+        let (mut at_once, mut more_at) = (RELEASES_AT_ONCE, None);
+        loop {
+            let now = Instant::now();
+            // Before the list is read: a farewell that comes later sets it anew.
+            self.owed.lock().looks_at.take_if(|at| *at <= now);
+            if more_at.take_if(|at| *at <= now).is_some() {
+                at_once *= 2;
+            }
+            while unanswered.number() < at_once
+                && let Some(unfinished) = self.next_unfinished()
+            {
+                in_flight.push(unfinished.finish(unanswered.enter()));
+            }
+            let wakes_at = {
+                #[cfg(test)]
+                {
+                    self.owed.lock().rounds += 1;
+                }
+                let owed = self.owed.lock();
+                if owed.farewells.is_empty() {
+                    (at_once, more_at) = (RELEASES_AT_ONCE, None);
+                } else {
+                    more_at.get_or_insert(now + ANSWERED_WITHIN);
+                }
+                owed.looks_at.into_iter().chain(more_at).min()
+            };
+            if self.is_over() && self.unreleased.number() == 0 && (lingering.is_empty() || self.is_ending()) {
+                return;
+            }
+            tokio::select! {
+                // So that a schedule can be repeated.
+                biased;
+                Some(left) = in_flight.next() => {
+                    more_at = None;
+                    lingering.extend(left.map(async |mut farewell| self.release(&mut farewell, ()).await));
+                }
+                Some(_) = lingering.next() => {}
+                () = woken(&self.wake_releaser, wakes_at) => {}
+            }
+        }
+    }
+
+    /// Takes the next farewell that needs more than a look: most releases that were sent have their answers by now.
+    fn next_unfinished(&self) -> Option<Unfinished<'_>> {
+        loop {
+            let mut farewell = self.owed.lock().farewells.pop_front()?;
+            if farewell.life.lost_question
+                || poll_once(|cx| self.poll_sent_release(&mut farewell, cx)) != Some(true)
+            {
+                return Some(Unfinished { keeper: self, farewell: Some(farewell) });
+            }
+            self.unreleased.end();
+        }
+    }
+
+    /// Releases an owner until nothing is left to do, or only a late question is left to wait for. Returns whether
+    /// that is so: called once more, it repeats the release for that question.
+    ///
+    /// `unanswered` is dropped at the first answer. A panic of the store counts as a release that failed.
+    async fn release(&self, farewell: &mut Farewell, unanswered: impl Sized) -> bool {
+        let lingers = AssertUnwindSafe(self.send_releases(farewell, Some(unanswered))).catch_unwind().await;
+        lingers.unwrap_or_else(|_panic| {
+            self.shared.count_failed_release(&farewell.key, &"the store panicked");
+            false
+        })
+    }
+
+    async fn send_releases(&self, farewell: &mut Farewell, mut unanswered: Option<impl Sized>) -> bool {
+        let Self { shared, wait_queues: queues, retries, .. } = self;
+        let (has_lingered, began) = (farewell.life.lingers(), Instant::now());
+        let mut action = self.answer_to_sent(farewell).await;
+        // Held after a failure: while the store fails, few releases are sent again at a time, however many are owed.
+        let mut permit = None;
+        // When an unbroken run of such refusals began.
+        let mut refused_since = None;
+        loop {
+            let Action::ReleaseAt(at) = action else { return false };
+            if farewell.life.lingers() && (!has_lingered || self.is_ending()) {
+                return !has_lingered;
+            }
+            if at > Instant::now() {
+                // Not while it sleeps: what cannot be released for long must not hold up the others.
+                drop(permit.take());
+                sleep_until(at).await;
+                permit = retries.acquire().await.ok();
+            }
+            let Farewell { key, owner, ttl, life, keep_until, .. } = &mut *farewell;
+            // Other releases may only take an entry out of the store's queue, while a task of this runtime holds the
+            // key: that task's release has to name the contender. At the end of a program no waiter takes the key.
+            let queue = || if life.has_key() && !self.is_ending() { queues.find(key) } else { None };
+            let sent = send_with_retries(|| shared.send_release(key, owner, *keep_until, queue().as_deref()));
+            let (answer, _) =
+                timeout(*ttl, sent).await.unwrap_or_else(|_| (Err(StoreError::timed_out()), true));
+            let now = Instant::now();
+            let Err(error) = answer else {
+                queues.notify_released(key);
+                action = life.step(Event::Released, now);
+                continue;
+            };
+            if unanswered.take().is_some() {
+                self.wake_releaser.notify_one();
+            }
+            events::store_failed(key, &error);
+            action = life.step(Event::ReleaseFailed, now);
+            refused_since = (!error.is_transient()).then(|| refused_since.unwrap_or(now));
+            // A refusal may be what one connection was told, or end with the server's access rules.
+            let is_refused = refused_since.is_some_and(|since| now - since >= REFUSED_AT_THE_END);
+            // Nothing that lapses by itself holds up the end of a program.
+            let is_hopeless = self.is_ending() && (is_refused || !life.has_key() && now - began >= *ttl);
+            if action == Action::GiveUp || is_hopeless {
+                self.give_up(farewell, &error);
+                return false;
+            }
+        }
+    }
+
+    /// Waits for the answer to what was sent before the caller went, and says what is to be done then.
+    async fn answer_to_sent(&self, farewell: &mut Farewell) -> Action {
+        let is_released = poll_fn(|cx| self.poll_sent_release(farewell, cx)).await;
+        let Farewell { key, owner, ttl, life, sent, .. } = farewell;
+        if let Some(Sent::Question(question)) = sent {
+            // If the store panics, nobody knows how far it has come. The owner may be in the wait queue.
+            let answer = AssertUnwindSafe(question).catch_unwind().await;
+            let event = match answer.unwrap_or_else(|_| Err(StoreError::panicked())) {
+                Ok(Acquired::Granted { permit, .. }) => {
+                    *key = key.at_permit(permit);
+                    Event::Granted
+                }
+                Err(error) if error.outcome_unknown() => Event::Unanswered,
+                Ok(Acquired::Busy { .. }) => Event::Refused { is_queued: self.shared.store.is_queued(owner) },
+                Err(_) => Event::Failed { is_queued: self.shared.store.is_queued(owner) },
+            };
+            life.step(event, Instant::now());
+        }
+        *sent = None;
+        let now = Instant::now();
+        let action = life.step(Event::Left { ttl: *ttl }, now);
+        if is_released { life.step(Event::Released, now) } else { action }
+    }
+
+    /// Polls for the answer to a release that the caller has sent. Returns whether the store has confirmed one.
+    fn poll_sent_release(&self, farewell: &mut Farewell, cx: &mut Context<'_>) -> Poll<bool> {
+        let Farewell { key, owner, sent, keep_until, .. } = farewell;
+        let (command, lease) = match sent {
+            Some(Sent::Release { command, lease }) if !command.is_poisoned() => (command, lease),
+            _ => return Poll::Ready(false),
+        };
+        let answer = ready!(command.poll(cx, || {
+            // A runtime that ends sends nothing any more.
+            if self.is_gone() {
+                return Box::pin(pending());
+            }
+            self.shared.send_release(key, owner, *keep_until, self.wait_queues.find(key).as_deref())
+        }));
+        if let Ok(was_owner) = answer {
+            self.wait_queues.notify_released(key);
+            if !was_owner && !command.was_resent() {
+                events::lost(key, &lease.span, LostReason::NotOwner);
+            }
+        }
+        *sent = None;
+        Poll::Ready(answer.is_ok())
+    }
+
+    fn is_ending(&self) -> bool {
+        self.shared.has_reached(Phase::ShutDown)
+    }
+
+    pub(super) fn leave_all_to_another(&self) {
+        while let Some(unfinished) = self.next_unfinished() {
+            drop(unfinished);
+        }
+    }
+
+    /// Leaves a farewell to another runtime, or its key to the ttl, because this runtime has ended.
+    pub(super) fn leave_to_another(&self, mut farewell: Farewell) {
+        // The answer to what was sent never comes.
+        farewell.life.lost_question |= matches!(farewell.sent.take(), Some(Sent::Question(_)));
+        let others = self.keepers.upgrade().unwrap_or_default().all();
+        if let Some(left) = others.iter().try_fold(farewell, |farewell, keeper| keeper.accept(farewell)) {
+            self.give_up(&left, &"the runtime was shut down");
+        }
+    }
+
+    /// Leaves a key to its ttl.
+    fn give_up(&self, Farewell { key, life, .. }: &Farewell, cause: &dyn std::fmt::Display) {
+        if life.has_key() {
+            self.shared.count_failed_release(key, cause);
+        } else {
+            events::acquire_left_to_ttl(key, cause);
+        }
+    }
+}
+
+/// A farewell that the task has taken. If it is dropped with its runtime, another runtime takes it over.
+struct Unfinished<'a> {
+    keeper: &'a KeeperState,
+    /// `None` once the key is released.
+    farewell: Option<Farewell>,
+}
+
+impl Unfinished<'_> {
+    /// Releases the owner. Gives it back if a question of its own may come late.
+    async fn finish(mut self, unanswered: impl Sized) -> Option<Farewell> {
+        let lingers = self.keeper.release(self.farewell.as_mut()?, unanswered).await;
+        self.farewell.take().filter(|_| lingers)
+    }
+}
+
+impl Drop for Unfinished<'_> {
+    fn drop(&mut self) {
+        if let Some(farewell) = self.farewell.take() {
+            self.keeper.leave_to_another(farewell);
+        }
+        self.keeper.unreleased.end();
+    }
+}
