@@ -137,8 +137,8 @@ impl Drop for Share {
 
 /// The numbers that the gauges show.
 ///
-/// A recorder that is installed late, or a child of a fork, has not seen every change. So the recorder is told
-/// the number after each change, never the change.
+/// A recorder that is installed late, or a child of a fork, has not seen every change. So the recorder is
+/// told the number after each change, never the change.
 #[derive(Default)]
 struct Numbers {
     /// The process that counts.
@@ -147,8 +147,8 @@ struct Numbers {
 }
 
 impl Numbers {
-    /// Changes a number in `process`, for something that was `begun_in` it or in its parent. `set` is called for
-    /// each number that changes.
+    /// Changes a number in `process`, for something that was `begun_in` it or in its parent. `set` is called
+    /// for each number that changes.
     fn add(&mut self, series: Series, change: i32, begun_in: u32, process: u32, set: impl Fn(Series, i32)) {
         // The child of a fork forgets what its parent held.
         if self.process != process {

@@ -3,8 +3,8 @@
 //!
 //! With no subscriber, an event and a span each cost the comparison of a level with a static.
 //!
-//! Durations are in seconds. A key is given as the caller wrote it, and no owner token and no password ever. An
-//! error is given by its `Debug`, which has its sources too.
+//! Durations are in seconds. A key is given as the caller wrote it, and no owner token and no password ever.
+//! An error is given by its `Debug`, which has its sources too.
 
 use std::{
     fmt::Display,

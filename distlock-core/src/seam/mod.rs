@@ -19,7 +19,8 @@ pub(crate) mod world;
 
 use world::{Connecting, World, replaced};
 
-/// A map whose order of iteration differs from one program run to the next, unless a simulation needs the same.
+/// A map whose order of iteration differs from one program run to the next, unless a simulation needs the
+/// same.
 ///
 /// Each lock asks such maps four times. With std's hasher, that took a fiftieth of its instructions.
 pub(crate) type HashMap<K, V> = std::collections::HashMap<K, V, Seed>;

@@ -188,7 +188,8 @@ impl Fences {
 }
 
 impl Visit<'_> {
-    /// Grants the permit that the owner has, or else the first free one. A quorum has a `proposal` for the token.
+    /// Grants the permit that the owner has, or else the first free one. A quorum has a `proposal` for the
+    /// token.
     fn acquire(
         &mut self,
         owner: OwnerToken,

@@ -1,5 +1,5 @@
-//! Maps that forget: [`Notes`] are hints that may be lost at any time, and [`Swept`] keeps each value until it is
-//! over.
+//! Maps that forget: [`Notes`] are hints that may be lost at any time, and [`Swept`] keeps each value until
+//! it is over.
 
 use std::{
     hash::Hash,

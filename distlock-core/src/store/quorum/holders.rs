@@ -1,9 +1,9 @@
 //! Who holds a key on a quorum, which keys are held, and how a lock is broken.
 //!
 //! A lock is broken on all nodes. Between the first of them and the last, the holder may renew its lease on a
-//! majority, and would then [heal](super::owners) the nodes where it is broken. So a node remembers whom it was
-//! told to break, even if it does not hold the lease, and answers the owner's renewals and heals with "not
-//! the owner's". Once a majority has been told, no renewal can succeed.
+//! majority, and would then [heal](super::owners) the nodes where it is broken. So a node remembers whom it
+//! was told to break, even if it does not hold the lease, and answers the owner's renewals and heals with
+//! "not the owner's". Once a majority has been told, no renewal can succeed.
 
 use std::sync::Arc;
 

@@ -164,8 +164,8 @@ fn replication(answers: &Answers) -> Finding {
         return broken("the server forbids WAIT, by which `replicas` are waited for; allow it by `+wait`");
     }
     // Snapchat/KeyDB, src/server.cpp, genRedisInfoString; and redis/docs, `INFO` in
-    // content/operate/rs/databases/active-active/develop/develop-for-aa.md. `MemoryDB` Multi-Region grants on each
-    // side, too, and documents no word for that in INFO.
+    // content/operate/rs/databases/active-active/develop/develop-for-aa.md. `MemoryDB` Multi-Region grants on
+    // each side, too, and documents no word for that in INFO.
     if answers.field("role") == Some("active-replica") || answers.info.contains("\ncrdt_") {
         return weak(
             "the server is one of several that accept writes and replicate each other, and each of them \

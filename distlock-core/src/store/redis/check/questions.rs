@@ -212,8 +212,8 @@ impl Answers<'_> {
         self.error(question).is_some_and(is_about_script) && self.failure().is_none()
     }
 
-    /// Whether the server refuses EVAL whatever the script is. Some servers refuse a script because of its text, and
-    /// take the short one that only gives a lock back.
+    /// Whether the server refuses EVAL whatever the script is. Some servers refuse a script because of its
+    /// text, and take the short one that only gives a lock back.
     pub(super) fn refuses_eval(&self) -> bool {
         self.refuses_script(Question::Eval) && self.refuses_script(Question::Release)
     }

@@ -29,8 +29,8 @@ pub(super) struct Range {
     pub(super) replicas: Vec<Place>,
 }
 
-/// Asks the servers, each a little after the one before, until one answers. There is at least one. The caller limits
-/// the time.
+/// Asks the servers, each a little after the one before, until one answers. There is at least one. The caller
+/// limits the time.
 pub(super) async fn ask_one_of(
     servers: Vec<Endpoint>,
     settings: &Settings,
