@@ -6,26 +6,18 @@
 //! the lease.
 
 use std::{
-    io, process,
+    io,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
         mpsc,
     },
-    thread,
     time::Duration,
 };
 
-use tokio::{
-    runtime::{Builder, Handle},
-    sync::oneshot,
-};
+use tokio::{runtime::Handle, sync::oneshot};
 
-use crate::sync::Mutex;
-
-/// The runtime of renewals, and of callers whose manager has none, with the process that started it. The
-/// child of a fork does not have its thread.
-static OWN_RUNTIME: Mutex<Option<(u32, Handle)>> = Mutex::new(None);
+use crate::runtime::own_runtime;
 
 /// How long the chosen runtime has to begin. Nobody may drive a current-thread runtime.
 const BEGINS_WITHIN: Duration = Duration::from_millis(200);
@@ -87,20 +79,4 @@ fn panic_in_async_context() {
     let (send, answer) = oneshot::channel();
     let _ = send.send(());
     let _ = answer.blocking_recv();
-}
-
-/// The runtime of one background thread for the whole process, started on first use.
-pub(crate) fn own_runtime() -> io::Result<Handle> {
-    let mut own = OWN_RUNTIME.lock();
-    if let Some((process, runtime)) = &*own
-        && *process == process::id()
-    {
-        return Ok(runtime.clone());
-    }
-    let runtime = Builder::new_current_thread().enable_all().build()?;
-    let handle = runtime.handle().clone();
-    let thread = thread::Builder::new().name("distlock".to_owned());
-    thread.spawn(move || runtime.block_on(std::future::pending::<()>()))?;
-    *own = Some((process::id(), handle.clone()));
-    Ok(handle)
 }

@@ -42,7 +42,7 @@
 //! - `key`: a checked key in its namespace
 //! - `options`: what a request can ask for
 //! - `blocking`: a future that runs for a caller that blocks its thread
-//! - `runtime`: one value for each tokio runtime
+//! - `runtime`: one value for each tokio runtime; this library's own runtime
 //! - `error`: what can go wrong, split by what the caller does next
 //! - `holder`: the holder of a key, as far as others may know
 //! - `limits`: defaults and limits

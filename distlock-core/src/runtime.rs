@@ -1,8 +1,11 @@
-//! One value per tokio runtime, dropped when its runtime ends.
+//! One value per tokio runtime, dropped when its runtime ends; and this library's own runtime.
 
-use std::sync::Arc;
+use std::{io, process, sync::Arc, thread};
 
-use tokio::{runtime::Handle, sync::oneshot};
+use tokio::{
+    runtime::{Builder, Handle},
+    sync::oneshot,
+};
 
 use crate::{
     error::{StoreError, StoreErrorKind},
@@ -91,4 +94,24 @@ impl<T: Clone + Send + 'static> PerRuntime<T> {
     pub(crate) fn all(&self) -> Vec<T> {
         self.values.lock().iter().map(|slot| slot.value.clone()).collect()
     }
+}
+
+/// The runtime of renewals, and of callers whose manager has none, with the process that started it. The
+/// child of a fork does not have its thread.
+static OWN_RUNTIME: Mutex<Option<(u32, Handle)>> = Mutex::new(None);
+
+/// The runtime of one background thread for the whole process, started on first use.
+pub(crate) fn own_runtime() -> io::Result<Handle> {
+    let mut own = OWN_RUNTIME.lock();
+    if let Some((process, runtime)) = &*own
+        && *process == process::id()
+    {
+        return Ok(runtime.clone());
+    }
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let handle = runtime.handle().clone();
+    let thread = thread::Builder::new().name("distlock".to_owned());
+    thread.spawn(move || runtime.block_on(std::future::pending::<()>()))?;
+    *own = Some((process::id(), handle.clone()));
+    Ok(handle)
 }

@@ -38,10 +38,9 @@ use tokio::{
 };
 
 use crate::{
-    blocking::own_runtime,
     error::{StoreError, StoreErrorKind},
     lease::{Farewell, Lease, Sent},
-    runtime::PerRuntime,
+    runtime::{PerRuntime, own_runtime},
     seam::{self, RuntimeId},
     shared::Shared,
     sync::{Count, Mutex, OnDrop},
