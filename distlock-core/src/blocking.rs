@@ -7,17 +7,15 @@
 
 use std::{
     io,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-        mpsc,
-    },
+    panic::{AssertUnwindSafe, resume_unwind},
+    sync::{Arc, mpsc},
     time::Duration,
 };
 
+use futures_util::FutureExt;
 use tokio::{runtime::Handle, sync::oneshot};
 
-use crate::runtime::own_runtime;
+use crate::{runtime::own_runtime, sync::Mutex};
 
 /// How long the chosen runtime has to begin. Nobody may drive a current-thread runtime.
 const BEGINS_WITHIN: Duration = Duration::from_millis(200);
@@ -49,28 +47,20 @@ fn answer_from<F>(runtime: &Handle, begins_within: Duration, future: F) -> Optio
 where
     F: Future<Output: Send> + Send + 'static,
 {
-    let (begun, has_begun) = mpsc::channel();
-    // Set by the task when it begins, or by this thread when it gives up: whoever is first decides.
-    let is_decided = Arc::new(AtomicBool::new(false));
-    let decided = Arc::clone(&is_decided);
-    let task = runtime.spawn(async move {
-        if decided.swap(true, Ordering::AcqRel) {
-            return None;
-        }
-        let _ = begun.send(());
-        Some(future.await)
+    // Taken by the task when it begins, or by this thread when it gives up: whoever is first decides.
+    let unbegun = Arc::new(Mutex::new(Some(future)));
+    let offered = Arc::clone(&unbegun);
+    let (send, answer) = mpsc::channel();
+    runtime.spawn(async move {
+        let future = offered.lock().take()?;
+        send.send(AssertUnwindSafe(future).catch_unwind().await).ok()
     });
-    if has_begun.recv_timeout(begins_within).is_err() && !is_decided.swap(true, Ordering::AcqRel) {
-        task.abort();
-        return None;
-    }
-    let (send, answer) = oneshot::channel();
-    runtime.spawn(async move { send.send(task.await) });
-    match answer.blocking_recv() {
-        Ok(Ok(value)) => value,
-        Ok(Err(error)) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-        Ok(Err(_)) | Err(_) => None,
-    }
+    let ended = match answer.recv_timeout(begins_within) {
+        Ok(ended) => ended,
+        Err(_) if unbegun.lock().take().is_some() => return None,
+        Err(_) => answer.recv().ok()?,
+    };
+    Some(ended.unwrap_or_else(|panic| resume_unwind(panic)))
 }
 
 /// Panics as tokio's `blocking_lock` does where the calling thread must not be blocked.

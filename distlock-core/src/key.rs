@@ -132,26 +132,24 @@ impl Key {
     /// # Errors
     /// A sentence that says what to write instead.
     pub(crate) fn check_namespace(namespace: &str) -> Result<(), String> {
-        let mut open = 0_u32;
-        let mut previous = None;
-        for char in namespace.chars() {
-            open = match char {
-                '{' => open + 1,
-                '}' if previous == Some('{') => {
-                    return Err(format!(
-                        "the namespace `{namespace}` has empty braces, which hide the hash tags of its keys; \
-                         write it without them, or with a name between them, such as `{{shop}}`"
-                    ));
-                }
-                '}' => match open.checked_sub(1) {
-                    Some(open) => open,
-                    None => return Err(unbalanced(namespace)),
-                },
-                _ => open,
-            };
-            previous = Some(char);
+        if namespace.contains("{}") {
+            return Err(format!(
+                "the namespace `{namespace}` has empty braces, which hide the hash tags of its keys; write it \
+                 without them, or with a name between them, such as `{{shop}}`"
+            ));
         }
-        if open == 0 { Ok(()) } else { Err(unbalanced(namespace)) }
+        let open = namespace.chars().try_fold(0_u32, |open, char| match char {
+            '{' => Some(open + 1),
+            '}' => open.checked_sub(1),
+            _ => Some(open),
+        });
+        if open == Some(0) {
+            return Ok(());
+        }
+        Err(format!(
+            "the namespace `{namespace}` has a brace without its partner, which Redis Cluster would pair with a \
+             brace of a key; write it without braces, or with a whole hash tag such as `{{shop}}`"
+        ))
     }
 
     /// What the store calls it: the namespace and the name.
@@ -174,13 +172,6 @@ impl Key {
 /// A number of permits, or the highest that there is.
 pub(crate) fn narrow(permits: usize) -> u8 {
     u8::try_from(permits.min(MAX_PERMITS)).unwrap_or(1)
-}
-
-fn unbalanced(namespace: &str) -> String {
-    format!(
-        "the namespace `{namespace}` has a brace without its partner, which Redis Cluster would pair with a \
-         brace of a key; write it without braces, or with a whole hash tag such as `{{shop}}`"
-    )
 }
 
 impl PartialEq for Key {

@@ -1,7 +1,7 @@
 //! The settings of one call, and how the call gets a guard.
 
 use std::{
-    future::{Future, ready},
+    future::ready,
     time::{Duration, Instant},
 };
 

@@ -212,13 +212,13 @@ impl fmt::Debug for OwnerToken {
 
 /// The visible name of an owner: 1 to 64 printable ASCII characters without spaces.
 ///
-/// Each text is kept once and for the life of the process, so that a label is copied like a pointer. A
+/// Each text is kept for the life of the process, so that a label is copied like a pointer. A
 /// process has few: its own, and those of its managers' builders.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Label(&'static str);
 
 /// All labels of this process.
-static LABELS: Mutex<Vec<&'static str>> = Mutex::new(Vec::new());
+static LABELS: Mutex<Vec<Label>> = Mutex::new(Vec::new());
 
 /// The name of the host, in characters of a label.
 static HOST: LazyLock<String> = LazyLock::new(|| {
@@ -259,7 +259,7 @@ impl Label {
 
     /// The label with this text, if this process has it already.
     fn known(text: &str) -> Option<Self> {
-        LABELS.lock().iter().find(|label| **label == text).map(|label| Self(label))
+        LABELS.lock().iter().find(|label| label.0 == text).copied()
     }
 
     pub(crate) fn as_str(self) -> &'static str {
@@ -267,19 +267,11 @@ impl Label {
     }
 
     fn interned(text: &str) -> Self {
-        let mut labels = LABELS.lock();
-        if let Some(label) = labels.iter().find(|label| **label == text) {
-            return Self(label);
-        }
-        let label: &'static str = Box::leak(Box::from(text));
-        labels.push(label);
-        Self(label)
-    }
-}
-
-impl PartialEq for Label {
-    fn eq(&self, other: &Self) -> bool {
-        std::ptr::eq(self.0, other.0)
+        Self::known(text).unwrap_or_else(|| {
+            let label = Self(text.to_owned().leak());
+            LABELS.lock().push(label);
+            label
+        })
     }
 }
 
@@ -304,7 +296,7 @@ fn in_label_characters(text: &str) -> String {
 /// #[derive(Default)]
 /// struct Ledger {
 ///     highest: Option<FencingToken>,
-///     entries: Vec<&'static str>,
+///     entries: Vec<Label>,
 /// }
 ///
 /// impl Ledger {
@@ -444,7 +436,7 @@ mod tests {
     fn the_label_of_this_process_is_its_host_and_its_id() {
         let label = Label::of_process();
         assert!(label.as_str().ends_with(&format!(":{}", std::process::id())), "{label:?}");
-        assert!(Label::new(label.as_str()).unwrap() == label);
+        assert_eq!(Label::new(label.as_str()).unwrap(), label);
         assert_eq!(in_label_characters("h\u{f6}st 1"), "h-st-1");
     }
 }

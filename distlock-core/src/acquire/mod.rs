@@ -38,6 +38,7 @@ use crate::{
         Acquired, Enqueue, HandOver,
         retry::{Resending, send_with_retries},
     },
+    token::OwnerToken,
     wait_queue::SeenHolder,
 };
 
@@ -124,7 +125,7 @@ impl Call<'_> {
     pub(crate) fn admit(&self) -> Result<(), StoreError> {
         let shared = &self.keeper.shared;
         let is_refused = shared.has_reached(Phase::Draining)
-            && (shared.has_reached(Phase::ShutDown) || !call_chain::is_inside(shared));
+            && (shared.has_reached(Phase::ShutDown) || !call_chain::has_lease(shared, |_| true));
         if is_refused { Err(StoreError::shut_down()) } else { Ok(()) }
     }
 
@@ -139,7 +140,7 @@ impl Call<'_> {
 
     /// An owner that the store does not know.
     fn new_owner(&self) -> Owner {
-        Owner::new(self.keeper.shared.draw_owner())
+        Owner::new(OwnerToken::draw(self.keeper.shared.label))
     }
 
     /// Has the keeper release what the store may have of the owner.

@@ -1,21 +1,15 @@
 //! The one small future around a body, which polls it only while its lease is valid.
 
 use std::{
-    future::Future,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
 };
 
 use pin_project_lite::pin_project;
-use tokio::sync::futures::Notified;
-use tokio::time::Instant;
-use tracing::span;
+use tokio::{sync::futures::Notified, time::Instant};
 
-use super::{
-    LockGuard,
-    call_chain::{Entered, Frame},
-};
+use super::{LockGuard, call_chain::Frame};
 use crate::{clock::Moment, error::LockError, options::OnLost};
 
 pin_project! {
@@ -23,7 +17,7 @@ pin_project! {
     ///
     /// The compiler emits code that is generic over the body for each locked function, so all other code is
     /// in the checks.
-    pub(super) struct LockedBody<'a, F: Future> {
+    pub(super) struct LockedBody<'a, F> {
         #[pin]
         pub(super) body: F,
         // After the body, so that it is dropped after it.
@@ -43,12 +37,6 @@ impl<F: Future> Future for LockedBody<'_, F> {
         this.checks.after_poll(cx, polled.is_pending())?;
         polled.map(Ok)
     }
-}
-
-/// One poll of a body: its frame in the call chain, and its span.
-struct BodyPoll<'a> {
-    _frame: Entered,
-    _span: Option<span::Entered<'a>>,
 }
 
 pin_project! {
@@ -79,7 +67,7 @@ impl<'a> PollChecks<'a> {
     /// Checks the lease, and enters the body's call chain and span until the value is dropped.
     ///
     /// The clock is read before each poll: a process that was stopped past the deadline must not go on.
-    fn before_poll(self: Pin<&mut Self>) -> Result<BodyPoll<'a>, LockError> {
+    fn before_poll(self: Pin<&mut Self>) -> Result<impl Sized + use<'a>, LockError> {
         let checks = self.project();
         let guard = *checks.guard;
         if guard.lease.options.on_lost != OnLost::Finish {
@@ -87,22 +75,21 @@ impl<'a> PollChecks<'a> {
             *checks.began = now.at;
             guard.leases().try_for_each(|lease| lease.check_before_poll(now))?;
         }
-        Ok(BodyPoll { _frame: Frame::enter(checks.frame, guard), _span: guard.lease.span.enter() })
+        Ok((Frame::enter(checks.frame, guard), guard.lease.span.enter()))
     }
 
     /// Checks the lease again: a body that blocked its thread past the deadline did not run alone. With
     /// `is_pending`, the task is woken when the lease is lost.
-    fn after_poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>, is_pending: bool) -> Result<(), LockError> {
-        let guard = self.guard;
+    fn after_poll(self: Pin<&mut Self>, cx: &mut Context<'_>, is_pending: bool) -> Result<(), LockError> {
+        let Self { guard, began, .. } = *self;
         if guard.lease.options.on_lost == OnLost::Finish {
             return Ok(());
         }
         // Only the waker matters. The status is read after it is registered, so that a loss is either seen here
         // or wakes the task.
-        while is_pending && self.as_mut().project().until_lost.poll(cx).is_ready() {
-            let until_lost = guard.lease.loss.notified();
-            self.as_mut().project().until_lost.set(until_lost);
+        if is_pending {
+            let _ = self.project().until_lost.poll(cx);
         }
-        guard.leases().try_for_each(|lease| lease.check_after_poll(self.began))
+        guard.leases().try_for_each(|lease| lease.check_after_poll(began))
     }
 }

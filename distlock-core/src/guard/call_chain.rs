@@ -6,7 +6,7 @@ use std::{cell::Cell, sync::Arc};
 use tokio::task::{Id, try_id};
 
 use super::LockGuard;
-use crate::{key::Key, lease::Lease, shared::Shared};
+use crate::{key::Key, lease::Lease, shared::Shared, sync::OnDrop};
 
 thread_local! {
     /// The innermost locked body that this thread is polling now. A tokio task-local would be generic over
@@ -39,45 +39,30 @@ impl Frame {
     /// another task since the latest poll.
     ///
     /// Two calls side by side in one task are polled one after the other, and see only what is around both.
-    pub(super) fn enter(body: &mut Arc<Self>, guard: &LockGuard) -> Entered {
+    pub(super) fn enter(body: &mut Arc<Self>, guard: &LockGuard) -> impl Sized + use<> {
         if body.task != try_id() {
             *body = Self::new(guard);
         }
-        Entered(replace(Some(Arc::clone(body))))
-    }
-}
-
-/// Restores the frame that was innermost before.
-pub(super) struct Entered(Option<Arc<Frame>>);
-
-impl Drop for Entered {
-    fn drop(&mut self) {
-        replace(self.0.take());
+        let mut outer = replace(Some(Arc::clone(body)));
+        OnDrop(move || drop(replace(outer.take())))
     }
 }
 
 /// Whether the running call chain holds the key of this manager.
 pub(crate) fn holds(shared: &Arc<Shared>, key: &Key) -> bool {
-    let (innermost, task) = (innermost(), try_id());
-    std::iter::successors(innermost.as_ref(), |frame| frame.outer.as_ref()).any(|frame| {
-        frame.lease.key == *key
-            && frame.task == task
-            && Arc::ptr_eq(&frame.shared, shared)
-            && frame.lease.check().is_ok()
-    })
+    has_lease(shared, |lease| lease.key == *key && lease.check().is_ok())
 }
 
-/// Whether the running call chain is inside a locked body of this manager.
-pub(crate) fn is_inside(shared: &Arc<Shared>) -> bool {
-    let (innermost, task) = (innermost(), try_id());
-    std::iter::successors(innermost.as_ref(), |frame| frame.outer.as_ref())
-        .any(|frame| frame.task == task && Arc::ptr_eq(&frame.shared, shared))
+/// Whether the running call chain is inside a locked body of this manager that has such a lease.
+pub(crate) fn has_lease(shared: &Arc<Shared>, is_it: impl Fn(&Lease) -> bool) -> bool {
+    std::iter::successors(innermost().as_ref(), |frame| frame.outer.as_ref())
+        .any(|frame| frame.task == try_id() && Arc::ptr_eq(&frame.shared, shared) && is_it(&frame.lease))
 }
 
 fn innermost() -> Option<Arc<Frame>> {
-    let frame = replace(None);
-    replace(frame.clone());
-    frame
+    let frame = replace(None)?;
+    replace(Some(Arc::clone(&frame)));
+    Some(frame)
 }
 
 /// Replaces the innermost frame. A thread that is ending has no chain.

@@ -126,7 +126,7 @@ impl KeeperState {
     }
 
     /// Takes the next farewell that needs more than a look: most releases that were sent have their answers by now.
-    fn next_unfinished(&self) -> Option<Unfinished<'_>> {
+    pub(super) fn next_unfinished(&self) -> Option<Unfinished<'_>> {
         loop {
             let mut farewell = self.owed.lock().farewells.pop_front()?;
             if farewell.life.lost_question
@@ -251,12 +251,6 @@ impl KeeperState {
         self.shared.has_reached(Phase::ShutDown)
     }
 
-    pub(super) fn leave_all_to_another(&self) {
-        while let Some(unfinished) = self.next_unfinished() {
-            drop(unfinished);
-        }
-    }
-
     /// Leaves a farewell to another runtime, or its key to the ttl, because this runtime has ended.
     pub(super) fn leave_to_another(&self, mut farewell: Farewell) {
         // The answer to what was sent never comes.
@@ -278,7 +272,7 @@ impl KeeperState {
 }
 
 /// A farewell that the task has taken. If it is dropped with its runtime, another runtime takes it over.
-struct Unfinished<'a> {
+pub(super) struct Unfinished<'a> {
     keeper: &'a KeeperState,
     /// `None` once the key is released.
     farewell: Option<Farewell>,

@@ -209,7 +209,9 @@ impl KeeperState {
         self.is_gone.store(true, Ordering::Release);
         self.wake_renewer.notify_one();
         self.lose_all();
-        self.leave_all_to_another();
+        while let Some(unfinished) = self.next_unfinished() {
+            drop(unfinished);
+        }
     }
 }
 

@@ -34,16 +34,12 @@ mod life;
 
 pub(crate) use life::{Action, Event, Farewell, Life, Owner, Question, Sent, Stage};
 
-/// What the local clock may be wrong by over one ttl: the ttl's hundredth and 2 ms, as the Redlock
-/// description has it.
-fn drift(ttl: Duration) -> Duration {
-    ttl / 100 + Duration::from_millis(2)
-}
-
 /// How long a lease may be believed in, counted from before it was asked for: the server started its clock
 /// somewhere between the question and the answer.
 fn validity(ttl: Duration) -> Duration {
-    ttl.saturating_sub(drift(ttl))
+    // What the local clock may be wrong by over one ttl, as the Redlock description has it.
+    let drift = ttl / 100 + Duration::from_millis(2);
+    ttl.saturating_sub(drift)
 }
 
 /// A granted lease.

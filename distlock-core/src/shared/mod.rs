@@ -37,7 +37,7 @@ const WORTH_KEEPING: Duration = Duration::from_millis(1);
 pub(crate) struct Shared {
     pub(crate) store: Box<dyn Store>,
     /// The label of this manager's owners; `None` for the label of the process.
-    label: Option<Label>,
+    pub(crate) label: Option<Label>,
     failed_releases: AtomicU64,
     /// What fenced grants tell of the server's clock.
     pub(crate) server_clock: ServerClock,
@@ -75,11 +75,6 @@ impl Shared {
             #[cfg(feature = "testing")]
             test_leases: test_leases::TestLeases::default(),
         }
-    }
-
-    /// Draws a fresh owner token with the label of this manager's owners.
-    pub(crate) fn draw_owner(&self) -> OwnerToken {
-        OwnerToken::draw(self.label)
     }
 
     pub(crate) fn has_reached(&self, phase: Phase) -> bool {
