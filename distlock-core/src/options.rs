@@ -90,6 +90,7 @@ pub(crate) struct Options {
 fn conflict(kind: &str, setting: &str) -> Option<&'static str> {
     Some(match (kind, setting) {
         ("lock_all", "fair(false)") => "a waiter cannot take over one of several leases, which end together",
+        ("lock_all", "permits") => "a guard tells the number of one permit, and each key would have its own",
         ("run", "once") => "it does not know whether the body has done its work, as `run_once` does",
         ("permits", "fenced" | "fair(false)") => {
             "waiters get permits in the order of their arrival, and a newer token would shut out the other holders"

@@ -59,7 +59,7 @@ impl LockManager {
     ///
     /// # Errors
     /// [`LockError::Config`], when the lock is acquired, if there is no key, if there are more than 64, or with
-    /// [`fair(false)`](LockRequest::fair).
+    /// [`fair(false)`](LockRequest::fair), [`permits`](LockRequest::permits) or [`once`](LockRequest::once).
     ///
     /// # Examples
     /// ```
@@ -498,7 +498,8 @@ impl LockRequest {
         options.check(name, manager.grant_delay(), manager.shared().store.grants_permits())?;
         let keeper = manager.keeper().map_err(|error| misuse(name, error.to_string()))?;
         let _under_way = keeper.shared.calls.enter();
-        let call = Call { keeper: &keeper, key: &key, options: &self.options, began: now.at, started: now };
+        let mut call =
+            Call { keeper: &keeper, key: &key, options: &self.options, began: now.at, started: now };
         if self.several.len() > MOST_KEYS {
             return Err(misuse(&self.name, "a call locks at most 64 keys; lock what they have in common"));
         }
@@ -507,7 +508,9 @@ impl LockRequest {
             return Box::pin(call.acquire_all(keys)).await;
         }
         if self.options.once.is_some() {
+            call.admit().map_err(|error| error.for_key(&self.name))?;
             Box::pin(once::refuse_done(&*keeper.shared.store, &key)).await?;
+            call.started = Moment::now();
         }
         call.acquire(self.options.wait).await
     }

@@ -9,7 +9,10 @@ use std::{
     time::Duration,
 };
 
-use distlock::{HolderKind, LockError, LockGuard, LockManager, LockRequest, LostReason, MemoryStore};
+use distlock::{
+    Acquired, Done, Holder, HolderKind, Key, LockError, LockGuard, LockManager, LockRequest, LostReason,
+    MemoryStore, OwnerToken, Store, StoreErrorKind, StoreFuture,
+};
 use test_support::{Proxy, RedisServer, eventually, in_time};
 use tokio::{task::JoinSet, time::sleep};
 
@@ -203,4 +206,61 @@ async fn the_lease_goes_on_until_the_work_is_noted_and_a_note_that_failed_is_tol
     let answer = ends_beside(&proxy, guard, Duration::from_secs(3)).await;
     assert!(matches!(answer, Err(LockError::Store { .. } | LockError::Lost { .. })), "{answer:?}");
     eventually(SOON, async || near.inspect("l").await.unwrap().is_none()).await;
+}
+
+/// Takes ten seconds to say that no work is done, and panics when it is to note that some is.
+struct BadAtNotes(MemoryStore);
+
+impl Store for BadAtNotes {
+    fn acquire(&self, key: &Key, owner: &OwnerToken, ttl: Duration, fenced: bool) -> StoreFuture<Acquired> {
+        self.0.acquire(key, owner, ttl, fenced)
+    }
+
+    fn renew(&self, key: &Key, owner: &OwnerToken, ttl: Duration) -> StoreFuture<bool> {
+        self.0.renew(key, owner, ttl)
+    }
+
+    fn release(&self, key: &Key, owner: &OwnerToken) -> StoreFuture<bool> {
+        self.0.release(key, owner)
+    }
+
+    fn inspect(&self, key: &Key) -> StoreFuture<Option<Holder>> {
+        self.0.inspect(key)
+    }
+
+    fn done(&self, _: &Key) -> StoreFuture<Option<Done>> {
+        Box::pin(async {
+            sleep(Duration::from_secs(10)).await;
+            Ok(None)
+        })
+    }
+
+    fn mark_done(&self, _: &Key, _: &OwnerToken, _: Duration, _: Duration, _: &str) -> StoreFuture<bool> {
+        panic!("the store panics")
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_look_for_done_work_takes_nothing_from_the_lease() {
+    let locks = LockManager::builder().store(BadAtNotes(MemoryStore::new())).build().unwrap();
+    assert!(locks.lock("k").ttl(Duration::from_secs(5)).once(DAY).acquire().await.unwrap().is_held());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_store_that_panics_at_the_note_does_not_replace_the_value() {
+    let locks = LockManager::builder().store(BadAtNotes(MemoryStore::new())).build().unwrap();
+    assert_eq!(locks.lock("k").once(DAY).run_once(async { Ok::<_, ()>(7) }).await.unwrap(), Ok(7));
+    assert!(locks.inspect("k").await.unwrap().is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_manager_that_was_shut_down_does_not_look_for_done_work() {
+    let locks = LockManager::in_memory();
+    work(locks.lock("k").once(DAY)).await.unwrap().unwrap();
+    locks.shutdown().await;
+    let refused = work(locks.lock("k").once(DAY)).await;
+    assert!(
+        matches!(&refused, Err(LockError::Store { source, .. }) if source.kind() == StoreErrorKind::ShutDown),
+        "{refused:?}"
+    );
 }

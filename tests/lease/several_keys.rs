@@ -187,6 +187,7 @@ async fn a_list_that_cannot_be_locked_is_refused() {
         (locks.lock_all([""; 0]), "name one at least"),
         (locks.lock_all(numbers(65)), "at most 64 keys"),
         (locks.lock_all(["a", "b"]).fair(false), "leave `fair(false)` out"),
+        (locks.lock_all(["a", "b"]).permits(2), "leave `permits` out"),
     ];
     for (lock, part) in refused {
         let error = lock.acquire().await.unwrap_err();

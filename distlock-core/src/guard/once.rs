@@ -1,7 +1,8 @@
 //! Work that is done once: what is read after the grant, and noted before the release.
 
-use std::time::Duration;
+use std::{panic::AssertUnwindSafe, time::Duration};
 
+use futures_util::FutureExt;
 use tokio::time::{Instant, sleep};
 
 use super::LockGuard;
@@ -68,7 +69,9 @@ impl LockGuard {
                 _ => Err(lease.lost_error(LostReason::NotOwner)),
             }
         };
-        marked.await.inspect_err(|error| events::not_marked(key, error))
+        let panicked = |_| Err(StoreError::panicked().for_key(key.name()));
+        let marked = AssertUnwindSafe(marked).catch_unwind().await.unwrap_or_else(panicked);
+        marked.inspect_err(|error| events::not_marked(key, error))
     }
 
     /// Ends the lock of a body that has returned. Its work is done if there is a result to keep, which may be empty.
