@@ -476,7 +476,7 @@ impl LockRequest {
                 AcquireReport::begin(names, self.template, self.options.wait)
             };
             let guard =
-                self.call(now).await.inspect_err(|error| report.refused(error, self.template, now.at))?;
+                self.call(&now).await.inspect_err(|error| report.refused(error, self.template, now.at))?;
             for lease in guard.leases() {
                 lease.hand_out();
                 report.granted(&lease.key, &lease.span, now.at);
@@ -489,7 +489,7 @@ impl LockRequest {
     }
 
     /// Checks the request, and asks for its keys. What few calls need is boxed, so that the others stay small.
-    async fn call(&mut self, now: Moment) -> Result<LockGuard, LockError> {
+    async fn call(&mut self, now: &Moment) -> Result<LockGuard, LockError> {
         if self.options.has_several_keys && self.several.is_empty() {
             return Err(misuse("", "no key is given; name one at least"));
         }
@@ -499,7 +499,7 @@ impl LockRequest {
         let keeper = manager.keeper().map_err(|error| misuse(name, error.to_string()))?;
         let _under_way = keeper.shared.calls.enter();
         let mut call =
-            Call { keeper: &keeper, key: &key, options: &self.options, began: now.at, started: now };
+            Call { keeper: &keeper, key: &key, options: &self.options, began: now.at, started: *now };
         if self.several.len() > MOST_KEYS {
             return Err(misuse(&self.name, "a call locks at most 64 keys; lock what they have in common"));
         }

@@ -5,8 +5,10 @@
 //! processes do. A runtime may stand still, so no runtime depends on a task of another.
 //!
 //! # How it works
-//! - The order is that of a tokio mutex, the *turn*. The mutex is fair, and a waiter can be dropped at any
-//!   point without disturbing the order. The holder of the turn is the contender.
+//! - The contender has the *turn*, and passes it on by a `Notify` when it leaves. That serves waiters in their
+//!   order, and one that is dropped with the notification passes it to the next.
+//! - Most keys are free, and wanted by one call. So the first call only puts its key into the map. The queue is made
+//!   by whoever needs it first, with that call as its one waiter, which has the turn.
 //! - [`QueueState`] has everything that a contender must know from the previous one, and from the holder.
 //! - A queue lives as long as it has waiters. They are counted under the lock of the map, so that no waiter
 //!   joins a queue that is being removed.
@@ -19,6 +21,7 @@
 //!   no other waiter can come to it or leave another.
 
 use std::{
+    collections::hash_map::Entry,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -26,10 +29,7 @@ use std::{
     time::Duration,
 };
 
-use tokio::{
-    sync::{Mutex as Turn, Notify},
-    time::Instant,
-};
+use tokio::{sync::Notify, time::Instant};
 
 use crate::{
     backoff::Backoff,
@@ -60,7 +60,7 @@ const ROUNDING: Duration = Duration::from_millis(1);
 /// The queues of all keys that a task of one runtime waits for.
 #[derive(Default)]
 pub(crate) struct WaitQueues {
-    queues: Mutex<HashMap<Name, Arc<WaitQueue>>>,
+    queues: Mutex<HashMap<Name, Option<Arc<WaitQueue>>>>,
     /// How many queues there are. Changed under the lock. While there is none, calls and releases
     /// skip the lock, which all threads of the runtime share.
     number: AtomicUsize,
@@ -77,10 +77,10 @@ fn name(key: &Key) -> Name {
 /// The queue of one key.
 #[derive(Default)]
 pub(crate) struct WaitQueue {
-    /// How many waiters are in the queue. Changed under the lock of the map only.
-    waiters: AtomicUsize,
-    /// Its holder is the contender.
-    pub(crate) turn: Turn<()>,
+    /// How many waiters are in the queue beside one. Changed under the lock of the map only.
+    others: AtomicUsize,
+    /// Notified when the contender has left.
+    pub(crate) turn: Notify,
     /// Notified when this runtime has released the key.
     pub(crate) released: Notify,
     /// Notified when a lease was left to the contender, or when it has to ask the store even if it is queued there.
@@ -136,24 +136,44 @@ pub(crate) struct Conversation {
 }
 
 impl WaitQueues {
-    /// Joins the end of the key's queue, until [`leave`](Self::leave).
-    pub(crate) fn join(&self, key: &Key) -> Arc<WaitQueue> {
-        let mut queues = self.queues.lock();
-        let queue = Arc::clone(queues.entry(name(key)).or_default());
-        self.number.store(queues.len(), Ordering::Release);
-        queue.waiters.fetch_add(1, Ordering::Relaxed);
-        queue
+    /// Joins the end of the key's queue, until [`leave`](Self::leave). Returns `None` to the first call, which has
+    /// the turn.
+    pub(crate) fn join(&self, key: &Key) -> Option<Arc<WaitQueue>> {
+        match self.queues.lock().entry(name(key)) {
+            Entry::Vacant(entry) => {
+                entry.insert(None);
+                self.number.fetch_add(1, Ordering::Release);
+                None
+            }
+            Entry::Occupied(entry) => {
+                let queue = entry.into_mut().get_or_insert_default();
+                queue.others.fetch_add(1, Ordering::Relaxed);
+                Some(Arc::clone(queue))
+            }
+        }
+    }
+
+    /// Lets the first call leave if nobody has needed its queue. Returns whether it has left.
+    pub(crate) fn leave_unnoticed(&self, key: &Key) -> bool {
+        match self.queues.lock().entry(name(key)) {
+            Entry::Occupied(entry) if entry.get().is_none() => {
+                entry.remove();
+                self.number.fetch_sub(1, Ordering::Release);
+                true
+            }
+            _ => false,
+        }
     }
 
     /// Leaves the key's queue. The last waiter to leave gets what a contender has left.
     #[must_use = "the owner has to be seen off"]
     pub(crate) fn leave(&self, key: &Key, queue: &WaitQueue) -> Option<Box<Conversation>> {
         let mut queues = self.queues.lock();
-        if queue.waiters.fetch_sub(1, Ordering::Relaxed) > 1 {
+        if queue.others.fetch_sub(1, Ordering::Relaxed) > 0 {
             return None;
         }
         queues.remove(&name(key));
-        self.number.store(queues.len(), Ordering::Release);
+        self.number.fetch_sub(1, Ordering::Release);
         drop(queues);
         queue.state.lock().left.take()
     }
@@ -161,10 +181,9 @@ impl WaitQueues {
     /// The key's queue; `None` if no task of this runtime waits for the key.
     pub(crate) fn find(&self, key: &Key) -> Option<Arc<WaitQueue>> {
         if self.number.load(Ordering::Acquire) == 0 {
-            None
-        } else {
-            self.queues.lock().get(&name(key)).cloned()
+            return None;
         }
+        Some(Arc::clone(self.queues.lock().get_mut(&name(key))?.get_or_insert_default()))
     }
 
     /// Wakes the key's contender: this runtime has just released the key.
@@ -177,8 +196,8 @@ impl WaitQueues {
     /// Wakes the contender of every key, because waiting is refused from now on. Each waiter behind it finds
     /// that out when its turn comes.
     pub(crate) fn wake_all(&self) {
-        for queue in self.queues.lock().values() {
-            queue.wake.notify_one();
+        for queue in self.queues.lock().values_mut() {
+            queue.get_or_insert_default().wake.notify_one();
         }
     }
 }
@@ -220,7 +239,7 @@ impl WaitQueue {
 
     /// Notes that the contender was granted the key. The waiters behind it wait for its release.
     pub(crate) fn note_granted(&self, lease: &Lease) {
-        let is_alone = self.waiters.load(Ordering::Relaxed) == 1;
+        let is_alone = self.others.load(Ordering::Relaxed) == 0;
         if is_alone {
             return;
         }
@@ -291,13 +310,32 @@ mod tests {
     #[test]
     fn the_last_waiter_to_leave_gets_what_a_contender_has_left() {
         let (queues, key) = (WaitQueues::default(), Key::new("lock", "k").unwrap());
-        let (contender, waiter) = (queues.join(&key), queues.join(&key));
+        assert!(queues.join(&key).is_none());
+        let (contender, waiter) = (queues.find(&key).unwrap(), queues.join(&key).unwrap());
         contender.state.lock().left = Some(Box::new(conversation()));
         assert!(queues.leave(&key, &contender).is_none(), "another waiter may go on with it");
         assert!(queues.find(&key).is_some());
         assert!(queues.leave(&key, &waiter).is_some());
         assert!(queues.find(&key).is_none());
-        let newcomer = queues.join(&key);
+        assert!(queues.join(&key).is_none());
+        let newcomer = queues.find(&key).unwrap();
         assert!(queues.leave(&key, &newcomer).is_none(), "a newcomer has a queue of its own");
+    }
+
+    #[test]
+    fn the_first_call_has_a_queue_only_when_somebody_needs_it() {
+        let (queues, key) = (WaitQueues::default(), Key::new("lock", "k").unwrap());
+        assert!(queues.join(&key).is_none() && queues.leave_unnoticed(&key));
+        let needs: [fn(&WaitQueues, &Key); 3] = [
+            WaitQueues::notify_released,
+            |queues, _| queues.wake_all(),
+            |queues, key| drop(queues.join(key)),
+        ];
+        for need in needs {
+            assert!(queues.join(&key).is_none());
+            need(&queues, &key);
+            assert!(!queues.leave_unnoticed(&key));
+            assert!(queues.leave(&key, &queues.find(&key).unwrap()).is_none());
+        }
     }
 }

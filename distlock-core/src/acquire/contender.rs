@@ -1,6 +1,9 @@
 //! A call that waits: for its turn in its runtime's queue, and then as the contender, which asks the store.
 
-use std::sync::Arc;
+use std::{
+    mem,
+    sync::{Arc, MutexGuard, OnceLock},
+};
 
 use futures_util::future::{Either, FutureExt};
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -13,8 +16,7 @@ use crate::{
     lease::{Event, Lease, Owner, Stage},
     options::Options,
     store::{Enqueue, Hint, NextWaiter},
-    sync::OnDrop,
-    wait_queue::{Conversation, WaitQueue},
+    wait_queue::{Conversation, QueueState, WaitQueue},
 };
 
 impl Call<'_> {
@@ -22,48 +24,80 @@ impl Call<'_> {
     /// deadline has come.
     pub(super) async fn wait_until(&self, deadline: Option<Instant>) -> Answer {
         let _waiting = Gauged::new(Gauge::CallsThatWait, self.key.template());
-        let queue = &self.keeper.wait_queues.join(self.key);
-        let _place = OnDrop(|| {
-            if let Some(mut left) = self.keeper.wait_queues.leave(self.key, queue) {
-                self.see_off(&mut left.owner);
+        let mut place = Place { call: self, queue: OnceLock::new(), has_turn: true };
+        if let Some(queue) = self.keeper.wait_queues.join(self.key) {
+            (place.queue, place.has_turn) = (queue.into(), false);
+            place.has_turn = before(deadline, place.queue().turn.notified()).await.is_some();
+            if !place.has_turn || deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+                place.pass_turn();
+                return place.give_up().await;
             }
-        });
-        let mut turn = queue.turn.try_lock().ok();
-        let is_first = turn.is_some();
-        if !is_first {
-            turn = before(deadline, queue.turn.lock())
-                .await
-                .filter(|_| deadline.is_none_or(|deadline| Instant::now() < deadline));
-        }
-        let Some(_turn) = turn else { return self.give_up(queue).await };
-        self.admit()?;
-        let mut contender = Contender::new(self, queue);
-        // The first call in the queue asks the store at once. The deadline does not cancel this acquire,
-        // because its answer says whether the key is held.
-        let first = if is_first && contender.due_at().is_none() {
-            Some(contender.ask(self.started).await)
-        } else {
-            None
-        };
-        let lease = match first {
-            Some(Ok(lease)) => lease,
+            self.admit()?;
             // Boxed, so that the many calls that wait for their turn, and those for a free key, stay small.
-            first => Box::pin(contender.contend(first, deadline)).await?,
+            let contending = Box::pin(Contender::succeed(&place).contend(None, deadline));
+            return contending.await;
+        }
+        // The first call asks the store at once. The deadline does not cancel this acquire, because its answer says
+        // whether the key is held.
+        let mut contender = Contender::new(&place);
+        let contending = {
+            let answer =
+                self.ask(&mut contender.talk.owner, Some(Enqueue::new(self.started.at)), &self.started).await;
+            if answer.is_ok() && self.keeper.wait_queues.leave_unnoticed(self.key) {
+                // Neither owns anything, and there is no queue that their drops could tell.
+                mem::forget(contender);
+                mem::forget(place);
+                return answer;
+            }
+            contender.note(&answer, self.started.at);
+            Box::pin(contender.contend(Some(answer), deadline))
         };
-        queue.note_granted(&lease);
-        Ok(lease)
+        contending.await
+    }
+}
+
+/// A call's place in the queue, which it leaves on drop.
+struct Place<'a> {
+    call: &'a Call<'a>,
+    queue: OnceLock<Arc<WaitQueue>>,
+    has_turn: bool,
+}
+
+impl Place<'_> {
+    fn queue(&self) -> &WaitQueue {
+        // The key is in the map for as long as a call has a place.
+        self.queue.get_or_init(|| self.call.keeper.wait_queues.find(self.call.key).unwrap_or_default())
+    }
+
+    fn state(&self) -> MutexGuard<'_, QueueState> {
+        self.queue().state.lock()
+    }
+
+    fn pass_turn(&mut self) {
+        if mem::take(&mut self.has_turn) {
+            self.queue().turn.notify_one();
+        }
     }
 
     /// Refuses a call whose deadline has come. Asks the store who holds the key, unless this runtime knows that it
     /// is held: the store may be out of reach.
-    async fn give_up(&self, queue: &WaitQueue) -> Answer {
+    async fn give_up(&self) -> Answer {
         {
-            let state = queue.state.lock();
-            if state.was_busy_since(self.started.at) || state.held_here {
+            let state = self.state();
+            if state.was_busy_since(self.call.started.at) || state.held_here {
                 return Err(Refusal::Busy(state.holder()));
             }
         }
-        self.ask_who_holds().await
+        self.call.ask_who_holds().await
+    }
+}
+
+impl Drop for Place<'_> {
+    fn drop(&mut self) {
+        self.pass_turn();
+        if let Some(mut left) = self.call.keeper.wait_queues.leave(self.call.key, self.queue()) {
+            self.call.see_off(&mut left.owner);
+        }
     }
 }
 
@@ -74,25 +108,14 @@ impl Call<'_> {
 /// that stays. A grant that the contender has not turned into a lease is released.
 struct Contender<'a> {
     call: &'a Call<'a>,
-    queue: &'a WaitQueue,
+    place: &'a Place<'a>,
     talk: Conversation,
 }
 
 impl<'a> Contender<'a> {
-    /// Makes the holder of the turn the contender. It goes on with what the contender before has left, if ttl and
-    /// fencing match.
-    fn new(call: &'a Call<'a>, queue: &'a WaitQueue) -> Self {
-        let Options { ttl, fenced, fair, renew, .. } = *call.options;
-        let mut state = queue.state.lock();
-        state.accepts_local_hand_over = (!fair && !fenced && renew).then_some(ttl);
-        let (left, is_held_here) = (state.left.take(), state.held_here);
-        drop(state);
-        if let Some(mut left) = left {
-            if left.ttl == ttl && left.fenced == fenced {
-                return Self { call, queue, talk: *left };
-            }
-            call.see_off(&mut left.owner);
-        }
+    fn new(place: &'a Place<'a>) -> Self {
+        let call = place.call;
+        let Options { ttl, fenced, .. } = *call.options;
         let talk = Conversation {
             owner: call.new_owner(),
             ttl,
@@ -100,8 +123,20 @@ impl<'a> Contender<'a> {
             waiting_since: call.started.at,
             ask_at: None,
         };
-        let mut contender = Self { call, queue, talk };
-        if is_held_here {
+        Self { call, place, talk }
+    }
+
+    /// A contender that goes on with what the one before has left, if ttl and fencing match.
+    fn succeed(place: &'a Place<'a>) -> Self {
+        let (call, left) = (place.call, place.state().left.take());
+        if let Some(mut left) = left {
+            if left.ttl == call.options.ttl && left.fenced == call.options.fenced {
+                return Self { call, place, talk: *left };
+            }
+            call.see_off(&mut left.owner);
+        }
+        let mut contender = Self::new(place);
+        if place.state().held_here {
             contender.register_for_hand_over();
         }
         contender
@@ -111,7 +146,7 @@ impl<'a> Contender<'a> {
     /// of a hand-over.
     fn register_for_hand_over(&mut self) {
         if self.call.keeper.shared.store.register_waiter(self.call.key, &self.talk.owner.token) {
-            let (now, mut state) = (Instant::now(), self.queue.state.lock());
+            let (now, mut state) = (Instant::now(), self.place.state());
             self.talk.owner.life.step(Event::Registered, now);
             state.next = Some(self.as_next());
             // The release may have been sent meanwhile.
@@ -120,8 +155,10 @@ impl<'a> Contender<'a> {
     }
 
     /// Sleeps and asks until the key is granted or the deadline has come. `answer` is that to a question before.
-    async fn contend(&mut self, mut answer: Option<Answer>, deadline: Option<Instant>) -> Answer {
-        let Self { call, queue, .. } = *self;
+    async fn contend(mut self, mut answer: Option<Answer>, deadline: Option<Instant>) -> Answer {
+        let Self { call, place, .. } = self;
+        let Options { ttl, fenced, fair, renew, .. } = *call.options;
+        place.state().accepts_local_hand_over = (!fair && !fenced && renew).then_some(ttl);
         // When an unbroken run of errors began, and the latest of them.
         let mut failing = None;
         let is_asking = loop {
@@ -129,7 +166,7 @@ impl<'a> Contender<'a> {
                 Some(Ok(lease)) => return Ok(lease),
                 Some(Err(Refusal::Failed(error))) => {
                     let since = failing.map_or_else(Instant::now, |(since, _)| since);
-                    if since.elapsed() >= error.is_borne_for(call.options.ttl) {
+                    if since.elapsed() >= error.is_borne_for(ttl) {
                         return Err(error.into());
                     }
                     failing = Some((since, error));
@@ -139,11 +176,12 @@ impl<'a> Contender<'a> {
             if let Some(due_at) = self.due_at() {
                 let Some(handed_over) = before(deadline, self.sleep(due_at)).await else { break false };
                 if let Some(lease) = handed_over? {
+                    place.queue().note_granted(&lease);
                     return Ok(lease);
                 }
                 self.talk.ask_at = None;
             }
-            answer = before(deadline, self.ask(Moment::now())).await;
+            answer = before(deadline, self.ask()).await;
             if answer.is_none() {
                 break true;
             }
@@ -151,12 +189,12 @@ impl<'a> Contender<'a> {
         if let Some((_, error)) = failing {
             return Err(error.into());
         }
-        if is_asking && !queue.state.lock().was_busy_since(call.started.at) {
+        if is_asking && !place.state().was_busy_since(call.started.at) {
             // No answer has said yet whether the key is held. So the call waits for the first answer, as without
             // `wait`.
-            return self.ask(Moment::now()).await;
+            return self.ask().await;
         }
-        call.give_up(queue).await
+        place.give_up().await
     }
 
     /// When the next question is due; `None` means at once.
@@ -164,7 +202,7 @@ impl<'a> Contender<'a> {
         if self.talk.owner.question.is_some() {
             return None;
         }
-        self.talk.ask_at.or_else(|| self.queue.state.lock().retry.as_ref().map(|(at, _)| *at))
+        self.talk.ask_at.or_else(|| self.place.state().retry.as_ref().map(|(at, _)| *at))
     }
 
     /// Sleeps until the key is worth another question, until `due_at` at the latest, or until it was handed
@@ -174,15 +212,15 @@ impl<'a> Contender<'a> {
     /// If the future is dropped, a lease that was handed over locally is released by the contender's drop. A
     /// hand-over by the store stays registered for the next contender.
     async fn sleep(&mut self, due_at: Instant) -> Result<Option<Arc<Lease>>, StoreError> {
-        let Self { call, queue, .. } = *self;
+        let Self { call, place, .. } = *self;
         if self.is_queued() {
-            queue.state.lock().next = Some(self.as_next());
+            place.state().next = Some(self.as_next());
         }
         let mut holder;
         let (owner, hand_over) = tokio::select! {
             biased;
-            () = queue.wake.notified() => {
-                let Some(left) = queue.state.lock().local_hand_over.take() else { return Ok(None) };
+            () = place.queue().wake.notified() => {
+                let Some(left) = place.state().local_hand_over.take() else { return Ok(None) };
                 let (token, hand_over) = *left;
                 // The contender's own place in the store's queue is left to the next waiter.
                 holder = OwnerOfCall { call, owner: Owner::new(token) };
@@ -193,7 +231,7 @@ impl<'a> Contender<'a> {
                 Hint::MayBeFree => return Ok(None),
             },
             // A contender that is queued in the store hears of this runtime's releases as of any other, by a hint.
-            () = queue.released.notified(), if !self.is_queued() => return Ok(None),
+            () = place.queue().released.notified(), if !self.is_queued() => return Ok(None),
             () = sleep_until(due_at) => return Ok(None),
         };
         let lease = call.accept(owner, hand_over).await?;
@@ -203,20 +241,27 @@ impl<'a> Contender<'a> {
         Ok(lease)
     }
 
-    /// Asks the store, not before `now`, and notes a refusal for those who wait behind.
-    ///
     /// # Cancel safety
     /// As [`Call::ask`].
-    async fn ask(&mut self, now: Moment) -> Answer {
-        let enqueue = Enqueue::new(self.talk.waiting_since).contended(self.queue.state.lock().was_queued);
-        self.call.ask(&mut self.talk.owner, Some(enqueue), now).await.inspect_err(|refusal| {
-            let (heard, mut state) = (Instant::now(), self.queue.state.lock());
-            state.schedule_retry(now.at);
-            if let Refusal::Busy(seen) = refusal {
-                state.note_holder(seen.clone(), heard);
-                self.talk.ask_at = self.is_queued().then(|| state.note_queued(heard));
-            }
-        })
+    async fn ask(&mut self) -> Answer {
+        let enqueue = Enqueue::new(self.talk.waiting_since).contended(self.place.state().was_queued);
+        let now = Moment::now();
+        let answer = self.call.ask(&mut self.talk.owner, Some(enqueue), &now).await;
+        self.note(&answer, now.at);
+        answer
+    }
+
+    /// Notes an answer for those who wait behind, and when to ask again.
+    fn note(&mut self, answer: &Answer, asked: Instant) {
+        if let Ok(lease) = answer {
+            return self.place.queue().note_granted(lease);
+        }
+        let (heard, mut state) = (Instant::now(), self.place.state());
+        state.schedule_retry(asked);
+        if let Err(Refusal::Busy(seen)) = answer {
+            state.note_holder(seen.clone(), heard);
+            self.talk.ask_at = self.is_queued().then(|| state.note_queued(heard));
+        }
     }
 
     fn is_queued(&self) -> bool {
@@ -232,14 +277,14 @@ impl<'a> Contender<'a> {
 
 impl Drop for Contender<'_> {
     fn drop(&mut self) {
-        let Self { call, queue, talk } = self;
-        let mut state = queue.state.lock();
+        let Self { call, place, talk } = self;
+        let mut state = place.state();
         if let Some(question) = &talk.owner.question {
             state.schedule_retry(question.sent.at);
         }
         if talk.owner.is_worth_resuming() {
             let unknown = Owner::new(talk.owner.token);
-            let owner = std::mem::replace(&mut talk.owner, unknown);
+            let owner = mem::replace(&mut talk.owner, unknown);
             state.left = Some(Box::new(Conversation { owner, ..*talk }));
         } else {
             state.next = None;

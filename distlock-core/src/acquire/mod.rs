@@ -97,7 +97,7 @@ impl Call<'_> {
             Wait::No if self.keeper.wait_queues.find(self.key).is_some() => self.ask_who_holds().await,
             Wait::No => {
                 let mut asking = OwnerOfCall { call: self, owner: self.new_owner() };
-                self.ask(&mut asking.owner, None, self.started).await
+                self.ask(&mut asking.owner, None, &self.started).await
             }
             wait => self.wait_until(wait.deadline(self.began)).await,
         };
@@ -159,7 +159,7 @@ impl Call<'_> {
     /// # Cancel safety
     /// If the future is dropped, the question stays with the owner, which says what is left to do. A grant whose
     /// renewal was dropped is the owner's.
-    async fn ask(&self, owner: &mut Owner, enqueue: Option<Enqueue>, now: Moment) -> Answer {
+    async fn ask(&self, owner: &mut Owner, enqueue: Option<Enqueue>, now: &Moment) -> Answer {
         let (store, key, token) = (&*self.keeper.shared.store, self.key, owner.token);
         let Options { ttl, fenced, .. } = *self.options;
         let send = || match enqueue {
@@ -170,7 +170,7 @@ impl Call<'_> {
             Some(question) => question,
             nothing => {
                 self.admit()?;
-                nothing.insert(Question { sent: now, command: Resending::new(send()) })
+                nothing.insert(Question { sent: *now, command: Resending::new(send()) })
             }
         };
         let answer = poll_fn(|cx| command.poll(cx, send)).await;
