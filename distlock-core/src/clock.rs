@@ -75,7 +75,7 @@ fn suspended() -> Duration {
     Duration::ZERO
 }
 
-/// The time of day, in microseconds since 1970. Fencing tokens alone depend on it.
+/// The time of day, in microseconds since 1970. Only fencing tokens and the dates of owner tokens depend on it.
 #[derive(Clone, Default)]
 pub(crate) struct WallClock(Option<Arc<dyn Fn() -> u64 + Send + Sync>>);
 

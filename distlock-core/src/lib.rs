@@ -47,8 +47,8 @@
 //! - `holder`: the holder of a key, as far as others may know
 //! - `limits`: defaults and limits
 //! - `backoff`: delays between attempts
-//! - `clock`: points in time
 //! - `token`: owner tokens and fencing tokens
+//! - `clock`: points in time
 //! - `seam`: chance, clocks, tasks and connections, where a simulation replaces them
 //! - `sync`: a mutex that stays usable after a panic, a count that can be waited for
 #![cfg_attr(docsrs, feature(doc_cfg))]

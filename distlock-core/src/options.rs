@@ -176,10 +176,10 @@ impl Options {
         };
         self.ttl = check_ttl(self.ttl).map_err(|reason| invalid(Setting::Ttl, self.ttl, reason))?;
         check_grant_delay(self.ttl, delay).map_err(|reason| invalid(Setting::Ttl, self.ttl, reason))?;
-        if let Some(max_hold) = self.max_hold.filter(Duration::is_zero) {
+        if self.max_hold == Some(Duration::ZERO) {
             let reason =
                 "the body could not run at all; give it a duration above zero, or leave it out".to_owned();
-            return Err(invalid(Setting::MaxHold, max_hold, reason));
+            return Err(invalid(Setting::MaxHold, Duration::ZERO, reason));
         }
         if let Some(once) = self.once.filter(|once| !(MIN_TTL..=MAX_TTL).contains(once)) {
             let reason = format!("it must be between {MIN_TTL:?} and 366 days");

@@ -558,12 +558,9 @@ impl LockRequest {
         }
         let started = Instant::now();
         // Called again if the first runtime ends, or is not driven.
-        let acquire = || {
-            let request = self.clone();
-            match request.options.wait {
-                Wait::UpTo(wait) => request.wait(wait.saturating_sub(started.elapsed())).acquire(),
-                Wait::No | Wait::Forever => request.acquire(),
-            }
+        let acquire = || match self.options.wait {
+            Wait::UpTo(wait) => self.clone().wait(wait.saturating_sub(started.elapsed())).acquire(),
+            Wait::No | Wait::Forever => self.clone().acquire(),
         };
         blocking::block_on(self.manager.runtime(), acquire).unwrap_or_else(|error| {
             let reason = format!("no background thread can be started for a blocking acquire: {error}");

@@ -29,7 +29,7 @@ struct Slot<T> {
 
 impl<T> Default for PerRuntime<T> {
     fn default() -> Self {
-        Self { values: Mutex::new(Vec::new()) }
+        Self { values: Mutex::default() }
     }
 }
 

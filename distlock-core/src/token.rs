@@ -10,6 +10,7 @@ use std::{
 use uuid::{Builder, Uuid};
 
 use crate::{
+    clock::WallClock,
     seam::{self, OfThread},
     sync::Mutex,
 };
@@ -65,7 +66,8 @@ impl OwnerToken {
     /// How long ago it was drawn.
     #[cfg(feature = "redis")]
     pub(crate) fn age(&self) -> Duration {
-        now().duration_since(self.drawn_at()).unwrap_or_default()
+        let now = UNIX_EPOCH + Duration::from_micros(WallClock::default().micros());
+        now.duration_since(self.drawn_at()).unwrap_or_default()
     }
 
     /// Writes the text that a store keeps into `buffer`: the token, a space and the label.
@@ -128,20 +130,13 @@ const DATE_BYTES: usize = 6;
 /// A UUID v8 of random bytes, of which the first tell the time. By its version, scripts tell the locks of this
 /// version of the library from those of earlier ones.
 fn dated(mut bytes: [u8; 16]) -> Uuid {
-    let since_1970 = now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let millis = u64::try_from(since_1970.as_millis()).unwrap_or_default().to_be_bytes();
+    let millis = (WallClock::default().micros() / 1000).to_be_bytes();
     bytes[..DATE_BYTES].copy_from_slice(&millis[8 - DATE_BYTES..]);
     Builder::from_custom_bytes(bytes).into_uuid()
 }
 
-fn now() -> SystemTime {
-    seam::wall_clock().map_or_else(SystemTime::now, |micros| UNIX_EPOCH + Duration::from_micros(micros))
-}
-
 fn date_of(uuid: &Uuid) -> SystemTime {
-    let mut millis = [0; 8];
-    millis[8 - DATE_BYTES..].copy_from_slice(&uuid.as_bytes()[..DATE_BYTES]);
-    UNIX_EPOCH + Duration::from_millis(u64::from_be_bytes(millis))
+    UNIX_EPOCH + Duration::from_millis(uuid.as_u64_pair().0 >> (8 * (8 - DATE_BYTES)))
 }
 
 impl PartialEq for OwnerToken {

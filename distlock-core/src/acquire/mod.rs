@@ -1,7 +1,7 @@
 //! How a checked request gets its lease: once, or in the queue until a deadline.
 //!
 //! - [`Call::ask`] is one question, which the keeper finishes even if its caller goes away.
-//! - [`contender`] is the one waiter of a key in a runtime that asks the store.
+//! - [`contender`] is a call that waits. One waiter of a key in a runtime asks the store.
 //! - [`several`] acquires several keys for one call.
 //!
 //! A call without `wait` asks once. A call with `wait` joins its runtime's queue for the key. The call whose

@@ -175,7 +175,7 @@ impl<'a> Leaving<'a> {
         {
             (Life::NEW, "handed over")
         } else {
-            (Life { stage: Stage::Holds, lost_question: lease.lost_question }, "released in the background")
+            (lease.life, "released in the background")
         };
         Self { guard, ended, queue, life, command: None, outcome }
     }

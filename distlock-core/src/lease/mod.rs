@@ -50,8 +50,8 @@ pub(crate) struct Lease {
     pub(crate) options: Options,
     /// When the grant was heard of.
     pub(crate) granted: Moment,
-    /// See [`Life::lost_question`].
-    pub(crate) lost_question: bool,
+    /// That of its owner at the grant.
+    pub(crate) life: Life,
     /// The next lease of a call for several keys, which learns of the loss of this one.
     pub(crate) above: OnceLock<Arc<Lease>>,
     /// A shutdown has released the lease, and leaves its guard nothing to do.
@@ -116,7 +116,7 @@ impl Lease {
             fence: grant.fence,
             options: *options,
             granted: now,
-            lost_question: owner.life.lost_question,
+            life: Life { stage: Stage::Holds, ..owner.life },
             above: OnceLock::new(),
             released: AtomicBool::new(false),
             bodies: Count::default(),
@@ -294,7 +294,7 @@ impl Lease {
             key: self.key.clone(),
             owner: self.owner,
             ttl: self.options.ttl,
-            life: Life { stage: Stage::Holds, lost_question: self.lost_question },
+            life: self.life,
             sent: None,
             keep_until: self.keep_until(now),
         }
@@ -305,7 +305,7 @@ impl Lease {
     pub(crate) fn local_hand_over(&self, now: Moment) -> Option<HandOver> {
         let State { sent, lasts, .. } = *self.state.lock();
         let is_worth_it = self.remaining(now) > lasts / 2;
-        (is_worth_it && !self.lost_question && self.keep_until(now).is_none())
+        (is_worth_it && !self.life.lost_question && self.keep_until(now).is_none())
             .then(|| HandOver::new(sent, lasts).left_at(Some(now)))
     }
 
