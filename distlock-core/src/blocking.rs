@@ -6,26 +6,16 @@
 //! the lease.
 
 use std::{
-    io, process,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-        mpsc,
-    },
-    thread,
+    io,
+    panic::{AssertUnwindSafe, resume_unwind},
+    sync::{Arc, mpsc},
     time::Duration,
 };
 
-use tokio::{
-    runtime::{Builder, Handle},
-    sync::oneshot,
-};
+use futures_util::FutureExt;
+use tokio::{runtime::Handle, sync::oneshot};
 
-use crate::sync::Mutex;
-
-/// The runtime of renewals, and of callers whose manager has none, with the process that started it. The
-/// child of a fork does not have its thread.
-static OWN_RUNTIME: Mutex<Option<(u32, Handle)>> = Mutex::new(None);
+use crate::{runtime::own_runtime, sync::Mutex};
 
 /// How long the chosen runtime has to begin. Nobody may drive a current-thread runtime.
 const BEGINS_WITHIN: Duration = Duration::from_millis(200);
@@ -57,28 +47,20 @@ fn answer_from<F>(runtime: &Handle, begins_within: Duration, future: F) -> Optio
 where
     F: Future<Output: Send> + Send + 'static,
 {
-    let (begun, has_begun) = mpsc::channel();
-    // Set by the task when it begins, or by this thread when it gives up: whoever is first decides.
-    let is_decided = Arc::new(AtomicBool::new(false));
-    let decided = Arc::clone(&is_decided);
-    let task = runtime.spawn(async move {
-        if decided.swap(true, Ordering::AcqRel) {
-            return None;
-        }
-        let _ = begun.send(());
-        Some(future.await)
+    // Taken by the task when it begins, or by this thread when it gives up: whoever is first decides.
+    let unbegun = Arc::new(Mutex::new(Some(future)));
+    let offered = Arc::clone(&unbegun);
+    let (send, answer) = mpsc::channel();
+    runtime.spawn(async move {
+        let future = offered.lock().take()?;
+        send.send(AssertUnwindSafe(future).catch_unwind().await).ok()
     });
-    if has_begun.recv_timeout(begins_within).is_err() && !is_decided.swap(true, Ordering::AcqRel) {
-        task.abort();
-        return None;
-    }
-    let (send, answer) = oneshot::channel();
-    runtime.spawn(async move { send.send(task.await) });
-    match answer.blocking_recv() {
-        Ok(Ok(value)) => value,
-        Ok(Err(error)) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-        Ok(Err(_)) | Err(_) => None,
-    }
+    let ended = match answer.recv_timeout(begins_within) {
+        Ok(ended) => ended,
+        Err(_) if unbegun.lock().take().is_some() => return None,
+        Err(_) => answer.recv().ok()?,
+    };
+    Some(ended.unwrap_or_else(|panic| resume_unwind(panic)))
 }
 
 /// Panics as tokio's `blocking_lock` does where the calling thread must not be blocked.
@@ -87,20 +69,4 @@ fn panic_in_async_context() {
     let (send, answer) = oneshot::channel();
     let _ = send.send(());
     let _ = answer.blocking_recv();
-}
-
-/// The runtime of one background thread for the whole process, started on first use.
-pub(crate) fn own_runtime() -> io::Result<Handle> {
-    let mut own = OWN_RUNTIME.lock();
-    if let Some((process, runtime)) = &*own
-        && *process == process::id()
-    {
-        return Ok(runtime.clone());
-    }
-    let runtime = Builder::new_current_thread().enable_all().build()?;
-    let handle = runtime.handle().clone();
-    let thread = thread::Builder::new().name("distlock".to_owned());
-    thread.spawn(move || runtime.block_on(std::future::pending::<()>()))?;
-    *own = Some((process::id(), handle.clone()));
-    Ok(handle)
 }

@@ -42,13 +42,13 @@
 //! - `key`: a checked key in its namespace
 //! - `options`: what a request can ask for
 //! - `blocking`: a future that runs for a caller that blocks its thread
-//! - `runtime`: one value for each tokio runtime
+//! - `runtime`: one value for each tokio runtime; this library's own runtime
 //! - `error`: what can go wrong, split by what the caller does next
 //! - `holder`: the holder of a key, as far as others may know
 //! - `limits`: defaults and limits
 //! - `backoff`: delays between attempts
-//! - `clock`: points in time
 //! - `token`: owner tokens and fencing tokens
+//! - `clock`: points in time
 //! - `seam`: chance, clocks, tasks and connections, where a simulation replaces them
 //! - `sync`: a mutex that stays usable after a panic, a count that can be waited for
 #![cfg_attr(docsrs, feature(doc_cfg))]

@@ -90,6 +90,7 @@ pub(crate) struct Options {
 fn conflict(kind: &str, setting: &str) -> Option<&'static str> {
     Some(match (kind, setting) {
         ("lock_all", "fair(false)") => "a waiter cannot take over one of several leases, which end together",
+        ("lock_all", "permits") => "a guard tells the number of one permit, and each key would have its own",
         ("run", "once") => "it does not know whether the body has done its work, as `run_once` does",
         ("permits", "fenced" | "fair(false)") => {
             "waiters get permits in the order of their arrival, and a newer token would shut out the other holders"
@@ -175,10 +176,10 @@ impl Options {
         };
         self.ttl = check_ttl(self.ttl).map_err(|reason| invalid(Setting::Ttl, self.ttl, reason))?;
         check_grant_delay(self.ttl, delay).map_err(|reason| invalid(Setting::Ttl, self.ttl, reason))?;
-        if let Some(max_hold) = self.max_hold.filter(Duration::is_zero) {
+        if self.max_hold == Some(Duration::ZERO) {
             let reason =
                 "the body could not run at all; give it a duration above zero, or leave it out".to_owned();
-            return Err(invalid(Setting::MaxHold, max_hold, reason));
+            return Err(invalid(Setting::MaxHold, Duration::ZERO, reason));
         }
         if let Some(once) = self.once.filter(|once| !(MIN_TTL..=MAX_TTL).contains(once)) {
             let reason = format!("it must be between {MIN_TTL:?} and 366 days");

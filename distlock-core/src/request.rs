@@ -1,7 +1,7 @@
 //! The settings of one call, and how the call gets a guard.
 
 use std::{
-    future::{Future, ready},
+    future::ready,
     time::{Duration, Instant},
 };
 
@@ -59,7 +59,7 @@ impl LockManager {
     ///
     /// # Errors
     /// [`LockError::Config`], when the lock is acquired, if there is no key, if there are more than 64, or with
-    /// [`fair(false)`](LockRequest::fair).
+    /// [`fair(false)`](LockRequest::fair), [`permits`](LockRequest::permits) or [`once`](LockRequest::once).
     ///
     /// # Examples
     /// ```
@@ -476,7 +476,7 @@ impl LockRequest {
                 AcquireReport::begin(names, self.template, self.options.wait)
             };
             let guard =
-                self.call(now).await.inspect_err(|error| report.refused(error, self.template, now.at))?;
+                self.call(&now).await.inspect_err(|error| report.refused(error, self.template, now.at))?;
             for lease in guard.leases() {
                 lease.hand_out();
                 report.granted(&lease.key, &lease.span, now.at);
@@ -489,7 +489,7 @@ impl LockRequest {
     }
 
     /// Checks the request, and asks for its keys. What few calls need is boxed, so that the others stay small.
-    async fn call(&mut self, now: Moment) -> Result<LockGuard, LockError> {
+    async fn call(&mut self, now: &Moment) -> Result<LockGuard, LockError> {
         if self.options.has_several_keys && self.several.is_empty() {
             return Err(misuse("", "no key is given; name one at least"));
         }
@@ -498,7 +498,8 @@ impl LockRequest {
         options.check(name, manager.grant_delay(), manager.shared().store.grants_permits())?;
         let keeper = manager.keeper().map_err(|error| misuse(name, error.to_string()))?;
         let _under_way = keeper.shared.calls.enter();
-        let call = Call { keeper: &keeper, key: &key, options: &self.options, began: now.at, started: now };
+        let mut call =
+            Call { keeper: &keeper, key: &key, options: &self.options, began: now.at, started: *now };
         if self.several.len() > MOST_KEYS {
             return Err(misuse(&self.name, "a call locks at most 64 keys; lock what they have in common"));
         }
@@ -507,7 +508,9 @@ impl LockRequest {
             return Box::pin(call.acquire_all(keys)).await;
         }
         if self.options.once.is_some() {
+            call.admit().map_err(|error| error.for_key(&self.name))?;
             Box::pin(once::refuse_done(&*keeper.shared.store, &key)).await?;
+            call.started = Moment::now();
         }
         call.acquire(self.options.wait).await
     }
@@ -555,12 +558,9 @@ impl LockRequest {
         }
         let started = Instant::now();
         // Called again if the first runtime ends, or is not driven.
-        let acquire = || {
-            let request = self.clone();
-            match request.options.wait {
-                Wait::UpTo(wait) => request.wait(wait.saturating_sub(started.elapsed())).acquire(),
-                Wait::No | Wait::Forever => request.acquire(),
-            }
+        let acquire = || match self.options.wait {
+            Wait::UpTo(wait) => self.clone().wait(wait.saturating_sub(started.elapsed())).acquire(),
+            Wait::No | Wait::Forever => self.clone().acquire(),
         };
         blocking::block_on(self.manager.runtime(), acquire).unwrap_or_else(|error| {
             let reason = format!("no background thread can be started for a blocking acquire: {error}");

@@ -1,7 +1,7 @@
 //! How a checked request gets its lease: once, or in the queue until a deadline.
 //!
 //! - [`Call::ask`] is one question, which the keeper finishes even if its caller goes away.
-//! - [`contender`] is the one waiter of a key in a runtime that asks the store.
+//! - [`contender`] is a call that waits. One waiter of a key in a runtime asks the store.
 //! - [`several`] acquires several keys for one call.
 //!
 //! A call without `wait` asks once. A call with `wait` joins its runtime's queue for the key. The call whose
@@ -38,6 +38,7 @@ use crate::{
         Acquired, Enqueue, HandOver,
         retry::{Resending, send_with_retries},
     },
+    token::OwnerToken,
     wait_queue::SeenHolder,
 };
 
@@ -96,7 +97,7 @@ impl Call<'_> {
             Wait::No if self.keeper.wait_queues.find(self.key).is_some() => self.ask_who_holds().await,
             Wait::No => {
                 let mut asking = OwnerOfCall { call: self, owner: self.new_owner() };
-                self.ask(&mut asking.owner, None, self.started).await
+                self.ask(&mut asking.owner, None, &self.started).await
             }
             wait => self.wait_until(wait.deadline(self.began)).await,
         };
@@ -124,7 +125,7 @@ impl Call<'_> {
     pub(crate) fn admit(&self) -> Result<(), StoreError> {
         let shared = &self.keeper.shared;
         let is_refused = shared.has_reached(Phase::Draining)
-            && (shared.has_reached(Phase::ShutDown) || !call_chain::is_inside(shared));
+            && (shared.has_reached(Phase::ShutDown) || !call_chain::has_lease(shared, |_| true));
         if is_refused { Err(StoreError::shut_down()) } else { Ok(()) }
     }
 
@@ -139,7 +140,7 @@ impl Call<'_> {
 
     /// An owner that the store does not know.
     fn new_owner(&self) -> Owner {
-        Owner::new(self.keeper.shared.draw_owner())
+        Owner::new(OwnerToken::draw(self.keeper.shared.label))
     }
 
     /// Has the keeper release what the store may have of the owner.
@@ -158,7 +159,7 @@ impl Call<'_> {
     /// # Cancel safety
     /// If the future is dropped, the question stays with the owner, which says what is left to do. A grant whose
     /// renewal was dropped is the owner's.
-    async fn ask(&self, owner: &mut Owner, enqueue: Option<Enqueue>, now: Moment) -> Answer {
+    async fn ask(&self, owner: &mut Owner, enqueue: Option<Enqueue>, now: &Moment) -> Answer {
         let (store, key, token) = (&*self.keeper.shared.store, self.key, owner.token);
         let Options { ttl, fenced, .. } = *self.options;
         let send = || match enqueue {
@@ -169,7 +170,7 @@ impl Call<'_> {
             Some(question) => question,
             nothing => {
                 self.admit()?;
-                nothing.insert(Question { sent: now, command: Resending::new(send()) })
+                nothing.insert(Question { sent: *now, command: Resending::new(send()) })
             }
         };
         let answer = poll_fn(|cx| command.poll(cx, send)).await;

@@ -38,10 +38,9 @@ use tokio::{
 };
 
 use crate::{
-    blocking::own_runtime,
     error::{StoreError, StoreErrorKind},
     lease::{Farewell, Lease, Sent},
-    runtime::PerRuntime,
+    runtime::{PerRuntime, own_runtime},
     seam::{self, RuntimeId},
     shared::Shared,
     sync::{Count, Mutex, OnDrop},
@@ -210,7 +209,9 @@ impl KeeperState {
         self.is_gone.store(true, Ordering::Release);
         self.wake_renewer.notify_one();
         self.lose_all();
-        self.leave_all_to_another();
+        while let Some(unfinished) = self.next_unfinished() {
+            drop(unfinished);
+        }
     }
 }
 

@@ -34,16 +34,12 @@ mod life;
 
 pub(crate) use life::{Action, Event, Farewell, Life, Owner, Question, Sent, Stage};
 
-/// What the local clock may be wrong by over one ttl: the ttl's hundredth and 2 ms, as the Redlock
-/// description has it.
-fn drift(ttl: Duration) -> Duration {
-    ttl / 100 + Duration::from_millis(2)
-}
-
 /// How long a lease may be believed in, counted from before it was asked for: the server started its clock
 /// somewhere between the question and the answer.
 fn validity(ttl: Duration) -> Duration {
-    ttl.saturating_sub(drift(ttl))
+    // What the local clock may be wrong by over one ttl, as the Redlock description has it.
+    let drift = ttl / 100 + Duration::from_millis(2);
+    ttl.saturating_sub(drift)
 }
 
 /// A granted lease.
@@ -54,8 +50,8 @@ pub(crate) struct Lease {
     pub(crate) options: Options,
     /// When the grant was heard of.
     pub(crate) granted: Moment,
-    /// See [`Life::lost_question`].
-    pub(crate) lost_question: bool,
+    /// That of its owner at the grant.
+    pub(crate) life: Life,
     /// The next lease of a call for several keys, which learns of the loss of this one.
     pub(crate) above: OnceLock<Arc<Lease>>,
     /// A shutdown has released the lease, and leaves its guard nothing to do.
@@ -120,7 +116,7 @@ impl Lease {
             fence: grant.fence,
             options: *options,
             granted: now,
-            lost_question: owner.life.lost_question,
+            life: Life { stage: Stage::Holds, ..owner.life },
             above: OnceLock::new(),
             released: AtomicBool::new(false),
             bodies: Count::default(),
@@ -298,7 +294,7 @@ impl Lease {
             key: self.key.clone(),
             owner: self.owner,
             ttl: self.options.ttl,
-            life: Life { stage: Stage::Holds, lost_question: self.lost_question },
+            life: self.life,
             sent: None,
             keep_until: self.keep_until(now),
         }
@@ -309,7 +305,7 @@ impl Lease {
     pub(crate) fn local_hand_over(&self, now: Moment) -> Option<HandOver> {
         let State { sent, lasts, .. } = *self.state.lock();
         let is_worth_it = self.remaining(now) > lasts / 2;
-        (is_worth_it && !self.lost_question && self.keep_until(now).is_none())
+        (is_worth_it && !self.life.lost_question && self.keep_until(now).is_none())
             .then(|| HandOver::new(sent, lasts).left_at(Some(now)))
     }
 

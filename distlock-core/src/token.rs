@@ -1,18 +1,19 @@
-//! Owner tokens with their labels, and fencing tokens. The file `label` has the labels.
+//! Owner tokens with their labels, and fencing tokens.
 
 use std::{
-    fmt,
+    env, fmt, fs,
     hash::{Hash, Hasher},
+    sync::LazyLock,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use uuid::{Builder, Uuid};
 
-use crate::seam::{self, OfThread};
-
-pub(crate) use self::label::Label;
-
-mod label;
+use crate::{
+    clock::WallClock,
+    seam::{self, OfThread},
+    sync::Mutex,
+};
 
 /// Proves whose lease it is: a fresh token for each attempt to acquire, and the visible label of its owner.
 ///
@@ -65,7 +66,8 @@ impl OwnerToken {
     /// How long ago it was drawn.
     #[cfg(feature = "redis")]
     pub(crate) fn age(&self) -> Duration {
-        now().duration_since(self.drawn_at()).unwrap_or_default()
+        let now = UNIX_EPOCH + Duration::from_micros(WallClock::default().micros());
+        now.duration_since(self.drawn_at()).unwrap_or_default()
     }
 
     /// Writes the text that a store keeps into `buffer`: the token, a space and the label.
@@ -128,20 +130,13 @@ const DATE_BYTES: usize = 6;
 /// A UUID v8 of random bytes, of which the first tell the time. By its version, scripts tell the locks of this
 /// version of the library from those of earlier ones.
 fn dated(mut bytes: [u8; 16]) -> Uuid {
-    let since_1970 = now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let millis = u64::try_from(since_1970.as_millis()).unwrap_or_default().to_be_bytes();
+    let millis = (WallClock::default().micros() / 1000).to_be_bytes();
     bytes[..DATE_BYTES].copy_from_slice(&millis[8 - DATE_BYTES..]);
     Builder::from_custom_bytes(bytes).into_uuid()
 }
 
-fn now() -> SystemTime {
-    seam::wall_clock().map_or_else(SystemTime::now, |micros| UNIX_EPOCH + Duration::from_micros(micros))
-}
-
 fn date_of(uuid: &Uuid) -> SystemTime {
-    let mut millis = [0; 8];
-    millis[8 - DATE_BYTES..].copy_from_slice(&uuid.as_bytes()[..DATE_BYTES]);
-    UNIX_EPOCH + Duration::from_millis(u64::from_be_bytes(millis))
+    UNIX_EPOCH + Duration::from_millis(uuid.as_u64_pair().0 >> (8 * (8 - DATE_BYTES)))
 }
 
 impl PartialEq for OwnerToken {
@@ -210,6 +205,76 @@ impl fmt::Debug for OwnerToken {
     }
 }
 
+/// The visible name of an owner: 1 to 64 printable ASCII characters without spaces.
+///
+/// Each text is kept for the life of the process, so that a label is copied like a pointer. A
+/// process has few: its own, and those of its managers' builders.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) struct Label(&'static str);
+
+/// All labels of this process.
+static LABELS: Mutex<Vec<Label>> = Mutex::new(Vec::new());
+
+/// The name of the host, in characters of a label.
+static HOST: LazyLock<String> = LazyLock::new(|| {
+    let told = ["/proc/sys/kernel/hostname", "/etc/hostname"].map(|file| fs::read_to_string(file).ok());
+    let named = ["HOSTNAME", "COMPUTERNAME"].map(|name| env::var(name).ok());
+    let found = told.into_iter().chain(named).flatten().map(|host| in_label_characters(host.trim()));
+    found.into_iter().find(|host| !host.is_empty()).unwrap_or_else(|| "unknown-host".to_owned())
+});
+
+impl Label {
+    pub(crate) const MAX_BYTES: usize = 64;
+
+    /// # Errors
+    /// A sentence that says what to write instead.
+    pub(crate) fn new(text: &str) -> Result<Self, String> {
+        Self::check(text)?;
+        Ok(Self::interned(text))
+    }
+
+    /// # Errors
+    /// A sentence that says what to write instead.
+    pub(crate) fn check(text: &str) -> Result<(), String> {
+        if text.bytes().all(|byte| byte.is_ascii_graphic()) && (1..=Self::MAX_BYTES).contains(&text.len()) {
+            return Ok(());
+        }
+        Err(format!(
+            "`owner` is not a label; write 1 to {} printable ASCII characters without spaces, such as `pod-7`",
+            Self::MAX_BYTES
+        ))
+    }
+
+    /// The label of this process: its host and its process id, `web-1:4242`.
+    pub(crate) fn of_process() -> Self {
+        let process = format!(":{}", seam::process_id());
+        let host = &HOST[..HOST.len().min(Self::MAX_BYTES - process.len())];
+        Self::interned(&[host, &process].concat())
+    }
+
+    /// The label with this text, if this process has it already.
+    fn known(text: &str) -> Option<Self> {
+        LABELS.lock().iter().find(|label| label.0 == text).copied()
+    }
+
+    pub(crate) fn as_str(self) -> &'static str {
+        self.0
+    }
+
+    fn interned(text: &str) -> Self {
+        Self::known(text).unwrap_or_else(|| {
+            let label = Self(text.to_owned().leak());
+            LABELS.lock().push(label);
+            label
+        })
+    }
+}
+
+/// The text with a hyphen for each character that no label may have.
+fn in_label_characters(text: &str) -> String {
+    text.chars().map(|char| if char.is_ascii_graphic() { char } else { '-' }).collect()
+}
+
 /// A number that rises with every fenced grant of a key, for the protected resource to check.
 ///
 /// The resource keeps the highest token that it was shown, and refuses a write with a lower one. A holder
@@ -226,7 +291,7 @@ impl fmt::Debug for OwnerToken {
 /// #[derive(Default)]
 /// struct Ledger {
 ///     highest: Option<FencingToken>,
-///     entries: Vec<&'static str>,
+///     entries: Vec<Label>,
 /// }
 ///
 /// impl Ledger {
@@ -350,5 +415,23 @@ mod tests {
         for foreign in [token, "1", "", &format!("{token} "), &format!("{token} a b"), "x pod-7"] {
             assert!(owner_of(foreign.as_bytes()).is_none(), "{foreign}");
         }
+    }
+
+    #[test]
+    fn a_label_has_1_to_64_printable_ascii_characters_without_spaces() {
+        for label in ["a", "pod-7", "web-1:4242", "!~", &"x".repeat(64)] {
+            assert_eq!(Label::new(label).unwrap().as_str(), label);
+        }
+        for wrong in ["", " ", "a b", "a\n", "caf\u{e9}", "a\u{7f}", &"x".repeat(65)] {
+            assert!(Label::new(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn the_label_of_this_process_is_its_host_and_its_id() {
+        let label = Label::of_process();
+        assert!(label.as_str().ends_with(&format!(":{}", std::process::id())), "{label:?}");
+        assert_eq!(Label::new(label.as_str()).unwrap(), label);
+        assert_eq!(in_label_characters("h\u{f6}st 1"), "h-st-1");
     }
 }
