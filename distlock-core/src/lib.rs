@@ -120,6 +120,7 @@ pub mod __private {
     pub use crate::{
         error::{key_reused, with_reason},
         events::{function_not_run, function_skipped, function_stopped, result_not_kept},
+        guard::{LockedBody, PollChecks},
         manager::{HasManager, current_manager, parse_duration},
         request::acquire,
     };

@@ -7,15 +7,15 @@
 //! // Input, after the first attribute was expanded:
 //! #[distributed_lock(key = "inner")]
 //! async fn f() {
-//!     acquire "outer"; LockAroundBody::run(&guard, async move { body }).await; release "outer"
+//!     acquire "outer"; LockAroundBody { checks, body: async move { body } }.await; release "outer"
 //! }
 //!
 //! // Output, shortened:
 //! async fn f() {
 //!     acquire "outer";
-//!     LockAroundBody::run(&guard, async move {
-//!         acquire "inner"; LockAroundBody::run(&guard, async move { body }).await; release "inner"
-//!     })
+//!     LockAroundBody { checks, body: async move {
+//!         acquire "inner"; LockAroundBody { checks, body: async move { body } }.await; release "inner"
+//!     } }
 //!     .await;
 //!     release "outer"
 //! }
@@ -28,10 +28,10 @@ use proc_macro2::{Delimiter, Group, TokenStream, TokenTree};
 
 /// Changes the block that runs under the innermost lock. `None` if the tokens have no lock.
 ///
-/// If `is_run`, the tokens are the arguments of `LockAroundBody::run`. The body is the only block among them.
+/// If `is_lock`, the tokens are the fields of `LockAroundBody`. The body is the only block among them.
 pub(crate) fn change_body(
     tokens: TokenStream,
-    is_run: bool,
+    is_lock: bool,
     change: &mut dyn FnMut(Group) -> TokenStream,
 ) -> Option<TokenStream> {
     let (mut is_marked, mut is_found) = (false, false);
@@ -40,7 +40,7 @@ pub(crate) fn change_body(
             is_marked |= matches!(&token, TokenTree::Ident(name) if name == "LockAroundBody");
             return token;
         };
-        let is_body = is_run && group.delimiter() == Delimiter::Brace;
+        let is_body = is_lock && group.delimiter() == Delimiter::Brace;
         let inner = change_body(group.stream(), std::mem::take(&mut is_marked), change);
         let inner = inner.or_else(|| is_body.then(|| change(group.clone())));
         is_found |= inner.is_some();
@@ -66,11 +66,11 @@ mod tests {
 
     #[test]
     fn the_innermost_body_is_found_whatever_is_around_it() {
-        let run = |body| quote!(p::LockAroundBody::run(&guard, async move { #body }));
+        let run = |body| quote!(p::LockAroundBody { checks: new(&guard), body: async move { #body } });
         for around in [
             |call: TokenStream| quote!(#call.await),
             |call| quote!(Box::pin(async move { span(f, [#call]); finish(guard) })),
-            |call| quote!(LockAroundBody::run(&g, async move { let x = #call.await; LockAroundBody::finish(g) })),
+            |call| quote!(LockAroundBody { body: async move { let x = #call.await; finish(g) } }),
         ] {
             let expected = around(run(quote!(inner { body })));
             assert_eq!(changed(around(run(quote!(body)))), Some(expected.to_string()));

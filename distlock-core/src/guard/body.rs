@@ -23,12 +23,12 @@ pin_project! {
     ///
     /// The compiler emits code that is generic over the body for each locked function, so all other code is
     /// in the checks.
-    pub(super) struct LockedBody<'a, F: Future> {
+    pub struct LockedBody<'a, F> {
         #[pin]
-        pub(super) body: F,
+        pub body: F,
         // After the body, so that it is dropped after it.
         #[pin]
-        pub(super) checks: PollChecks<'a>,
+        pub checks: PollChecks<'a>,
     }
 }
 
@@ -36,12 +36,8 @@ impl<F: Future> Future for LockedBody<'_, F> {
     type Output = Result<F::Output, LockError>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let mut this = self.project();
-        let entered = this.checks.as_mut().before_poll()?;
-        let polled = this.body.poll(cx);
-        drop(entered);
-        this.checks.after_poll(cx, polled.is_pending())?;
-        polled.map(Ok)
+        let this = self.project();
+        this.checks.poll(this.body, cx)
     }
 }
 
@@ -53,7 +49,7 @@ struct BodyPoll<'a> {
 
 pin_project! {
     /// What is checked around each poll of a body.
-    pub(super) struct PollChecks<'a> {
+    pub struct PollChecks<'a> {
         #[pin]
         until_lost: Notified<'a>,
         frame: Arc<Frame>,
@@ -70,10 +66,24 @@ pin_project! {
 }
 
 impl<'a> PollChecks<'a> {
-    pub(super) fn new(guard: &'a LockGuard) -> Self {
+    /// Notes that a body begins under the guard.
+    pub fn new(guard: &'a LockGuard) -> Self {
         guard.leases().for_each(|lease| lease.body_began());
         let lease = &guard.lease;
         Self { until_lost: lease.until_lost(), frame: Frame::new(guard), guard, began: lease.granted_at() }
+    }
+
+    /// Polls the body between the two checks. It is a trait object, so that bodies share this code.
+    fn poll<T>(
+        mut self: Pin<&mut Self>,
+        body: Pin<&mut dyn Future<Output = T>>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<T, LockError>> {
+        let entered = self.as_mut().before_poll()?;
+        let polled = body.poll(cx);
+        drop(entered);
+        self.after_poll(cx, polled.is_pending())?;
+        polled.map(Ok)
     }
 
     /// Checks the lease, and enters the body's call chain and span until the value is dropped.

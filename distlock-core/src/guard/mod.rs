@@ -23,7 +23,7 @@ pub(crate) mod call_chain;
 pub(crate) mod once;
 mod release;
 
-use body::{LockedBody, PollChecks};
+pub use body::{LockedBody, PollChecks};
 
 /// A held lock: a lease that its manager's keeper renews every third of its ttl, until it is released,
 /// dropped or lost.
