@@ -9,8 +9,8 @@ use distlock_core::{
 };
 use serde::{Serialize, de::DeserializeOwned};
 
-/// The longest result that is kept, in bytes of JSON.
-const MAX_BYTES: usize = 64 << 10;
+/// The longest result that is kept, in bytes of JSON, unless the attribute sets another limit.
+pub const MAX_REPLAY_BYTES: usize = 64 << 10;
 
 /// A return type whose value can be kept and given back.
 #[diagnostic::on_unimplemented(
@@ -64,16 +64,19 @@ impl Replay for () {
 pub fn kept<R: Replay>(
     outcome: &Result<R, LockError>,
     bound_to: &str,
+    max_bytes: usize,
     key: &str,
     template: &'static str,
 ) -> Option<String> {
     let value = outcome.as_ref().ok()?.keep()?;
     let mut note = serde_json::Value::from(bound_to).to_string();
     match value {
-        Ok(value) if value.len() <= MAX_BYTES => note.extend(["\n", &value]),
+        Ok(value) if value.len() <= max_bytes => note.extend(["\n", &value]),
         Ok(value) => {
             let bytes = value.len();
-            let reason = format!("it has {bytes} bytes of JSON, and at most {MAX_BYTES} are kept");
+            let reason = format!(
+                "it has {bytes} bytes of JSON, and at most {max_bytes} are kept; raise `max_replay_bytes`"
+            );
             result_not_kept(key, template, &reason);
         }
         Err(error) => result_not_kept(key, template, &error),

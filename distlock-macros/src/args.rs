@@ -11,7 +11,7 @@ use syn::{
 use crate::{bindings::Bindings, suggest::meant};
 
 /// Every argument, as an example for messages.
-const EXAMPLES: [&str; 19] = [
+const EXAMPLES: [&str; 20] = [
     "key = \"order:{order_id}\"",
     "keys = [\"account:{from}\", \"account:{to}\"]",
     "ttl = 30",
@@ -21,6 +21,7 @@ const EXAMPLES: [&str; 19] = [
     "at_least = \"10s\"",
     "once = \"24h\"",
     "replay",
+    "max_replay_bytes = 500_000",
     "on_busy = skip",
     "on_error = log",
     "on_lost = finish",

@@ -6,6 +6,8 @@ use distlock::{LockError, LockManager, distributed_lock, with_manager};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
+use crate::{AppError, AppResult};
+
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 struct Receipt {
     number: u32,
@@ -25,9 +27,9 @@ fn run() -> u32 {
 type Answer<T> = Result<T, LockError>;
 
 #[distributed_lock(key = "report:{day}", once = "1d")]
-async fn report(day: u32, fails: bool) -> Answer<u32> {
+async fn report(day: u32, fails: bool) -> AppResult<u32> {
     run();
-    if fails { Err(distlock::testing::errors::busy("paper")) } else { Ok(day) }
+    if fails { Err(AppError::App("no paper")) } else { Ok(day) }
 }
 
 #[distributed_lock(key = "mail", once = "1d", on_busy = skip, on_error = log)]
@@ -69,7 +71,7 @@ async fn an_error_is_not_done_and_every_other_value_is() {
     alone(async {
         assert!(report(1, true).await.is_err());
         assert_eq!(report(1, false).await.unwrap(), 1);
-        assert!(matches!(report(1, false).await, Err(LockError::AlreadyDone { .. })));
+        assert!(matches!(report(1, false).await, Err(AppError::Lock(text)) if text.contains("done")));
         assert_eq!(report(2, false).await.unwrap(), 2);
         assert_eq!(RUNS.get(), 3);
         // `None` is a value, and `on_busy` answers for work that is done.
@@ -110,4 +112,23 @@ async fn a_result_that_cannot_be_given_back_is_no_second_run() {
         })
         .await;
     }
+}
+
+#[distributed_lock(key = "catalogue:{length}", once = "1m", replay, max_replay_bytes = 100_000)]
+async fn catalogue(length: usize) -> Answer<String> {
+    run();
+    Ok("x".repeat(length))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_result_is_kept_up_to_the_limit_that_is_set() {
+    alone(async {
+        // JSON adds two quotation marks.
+        for (length, is_kept) in [(99_998, true), (99_999, false)] {
+            let first = catalogue(length).await.unwrap();
+            assert_eq!(catalogue(length).await.ok(), is_kept.then_some(first));
+        }
+        assert_eq!(RUNS.get(), 2);
+    })
+    .await;
 }

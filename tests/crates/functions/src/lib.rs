@@ -30,6 +30,7 @@ pub mod handlers_actix;
 pub mod handlers_axum;
 pub mod handlers_state;
 pub mod jobs;
+pub mod kinds;
 pub mod lints;
 pub mod methods;
 pub mod repositories;

@@ -8,6 +8,7 @@ use distlock::{LockManager, with_manager};
 mod async_closures;
 mod control_flow;
 mod handlers;
+mod kinds;
 mod methods;
 mod services;
 mod settings;
