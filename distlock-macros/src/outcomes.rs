@@ -13,12 +13,12 @@ use crate::{
 
 /// The value of a call that fails with `error`, a `LockError`, and has no `on_error`.
 pub(crate) fn error(function: &Function, private: &TokenStream) -> TokenStream {
-    quote_spanned!(at(function.output_span())=> #private::FromLockError::from_lock_error(__error))
+    quote_spanned!(at(function.output_span)=> #private::FromLockError::from_lock_error(__error))
 }
 
 /// The value of a call that is skipped because its key is busy.
 pub(crate) fn skipped(function: &Function, private: &TokenStream) -> TokenStream {
-    quote_spanned!(at(function.output_span())=> #private::Skip::skipped())
+    quote_spanned!(at(function.output_span)=> #private::Skip::skipped())
 }
 
 /// A handler whose return type is known to be the function's, so that rustc complains in the handler if it is

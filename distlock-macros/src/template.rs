@@ -20,19 +20,7 @@ pub(crate) fn parse(literal: &LitStr, bindings: &Bindings) -> Result<Vec<Piece>>
     let mut template = Template { pieces: Vec::new(), errors: Errors::default(), span: literal.span() };
     template.read(&literal.value(), bindings);
     template.check_text(bindings);
-    let Template { mut pieces, errors, .. } = template;
-    if let Some(error) = errors.0 {
-        return Err(error);
-    }
-    // Tell each hole the character that follows it.
-    let mut follower = None;
-    for piece in pieces.iter_mut().rev() {
-        match piece {
-            Piece::Text(text) => follower = text.chars().next(),
-            Piece::Hole(hole) => hole.follower = follower.take(),
-        }
-    }
-    Ok(pieces)
+    template.errors.0.map_or(Ok(template.pieces), Err)
 }
 
 /// A template while it is parsed.
@@ -150,7 +138,7 @@ mod tests {
             .map(|pieces| {
                 let show = |piece: &Piece| match piece {
                     Piece::Text(text) => format!("[{text}]"),
-                    Piece::Hole(hole) => format!("<{}|{}|{:?}>", hole.value, hole.spec, hole.follower),
+                    Piece::Hole(hole) => format!("<{}|{}>", hole.value, hole.spec),
                 };
                 pieces.iter().map(show).collect()
             })
@@ -160,26 +148,23 @@ mod tests {
     #[test]
     fn a_template_is_split_into_text_and_holes() {
         assert_eq!(parsed("nightly").unwrap(), "[nightly]");
-        assert_eq!(parsed("order:{order_id}").unwrap(), "[order:]<order_id||None>");
-        assert_eq!(parsed("{order_id:>5}:{i:?}!").unwrap(), "<order_id|:>5|Some(':')>[:]<i|:?|Some('!')>[!]");
-        assert_eq!(parsed("{{{order_id}}}").unwrap(), "[{]<order_id||Some('}')>[}]");
-        assert_eq!(parsed("{order_id}}}{i}").unwrap(), "<order_id||Some('}')>[}]<i||None>");
-        assert_eq!(parsed("{order.items[0].sku}").unwrap(), "<order . items [0] . sku||None>");
-        assert_eq!(
-            parsed("{self.user().id}/{v[i]}").unwrap(),
-            "<self . user () . id||Some('/')>[/]<v [i]||None>"
-        );
-        assert_eq!(parsed("{Self::TENANT}-{N}").unwrap(), "<Self :: TENANT||Some('-')>[-]<N||None>");
+        assert_eq!(parsed("order:{order_id}").unwrap(), "[order:]<order_id|>");
+        assert_eq!(parsed("{order_id:>5}:{i:?}!").unwrap(), "<order_id|:>5>[:]<i|:?>[!]");
+        assert_eq!(parsed("{{{order_id}}}").unwrap(), "[{]<order_id|>[}]");
+        assert_eq!(parsed("{order_id}}}{i}").unwrap(), "<order_id|>[}]<i|>");
+        assert_eq!(parsed("{order.items[0].sku}").unwrap(), "<order . items [0] . sku|>");
+        assert_eq!(parsed("{self.user().id}/{v[i]}").unwrap(), "<self . user () . id|>[/]<v [i]|>");
+        assert_eq!(parsed("{Self::TENANT}-{N}").unwrap(), "<Self :: TENANT|>[-]<N|>");
     }
 
     #[test]
     fn keywords_are_names_after_a_dot_and_as_arguments() {
-        assert_eq!(parsed("{type}").unwrap(), "<r#type||None>");
-        assert_eq!(parsed("{type.id}").unwrap(), "<r#type . id||None>");
-        assert_eq!(parsed("{order.type.gen}").unwrap(), "<order . r#type . r#gen||None>");
-        assert_eq!(parsed("{order.match(type)}").unwrap(), "<order . r#match (r#type)||None>");
-        assert_eq!(parsed("{v[..self.len]}").unwrap(), "<v [.. self . len]||None>");
-        assert_eq!(parsed("{super::TENANT}").unwrap(), "<super :: TENANT||None>");
+        assert_eq!(parsed("{type}").unwrap(), "<r#type|>");
+        assert_eq!(parsed("{type.id}").unwrap(), "<r#type . id|>");
+        assert_eq!(parsed("{order.type.gen}").unwrap(), "<order . r#type . r#gen|>");
+        assert_eq!(parsed("{order.match(type)}").unwrap(), "<order . r#match (r#type)|>");
+        assert_eq!(parsed("{v[..self.len]}").unwrap(), "<v [.. self . len]|>");
+        assert_eq!(parsed("{super::TENANT}").unwrap(), "<super :: TENANT|>");
     }
 
     #[test]
@@ -194,7 +179,7 @@ mod tests {
             "{order.tag::<'static, u8>(':')}",
         ] {
             let hole = parsed(text).unwrap_or_else(|error| panic!("{text}: {error}"));
-            assert!(hole.starts_with('<') && hole.ends_with("||None>"), "{text}: {hole}");
+            assert!(hole.starts_with('<') && hole.ends_with("|>"), "{text}: {hole}");
         }
     }
 

@@ -23,6 +23,7 @@ pin_project! {
     ///
     /// The compiler emits code that is generic over the body for each locked function, so all other code is
     /// in the checks.
+    #[doc(hidden)]
     pub struct LockedBody<'a, F> {
         #[pin]
         pub body: F,
