@@ -227,7 +227,8 @@ pub(crate) struct RunOptions {
     pub(crate) fenced: bool,
     /// How many commands may run at a time, 1 to 64; `DISTLOCK_PERMIT` tells them apart, and begins with 0
     #[arg(long, default_value_t = 1, hide_default_value = true, value_name = "NUMBER")]
-    pub(crate) permits: usize,
+    #[arg(value_parser = clap::value_parser!(u8).range(1..=64), conflicts_with_all = ["fenced", "once"])]
+    pub(crate) permits: u8,
     /// How long the key stays taken at the least, even if the command ends earlier: for jobs that several
     /// hosts start at about the same time
     #[arg(long, value_parser = written, value_name = "DURATION")]

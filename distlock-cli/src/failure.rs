@@ -72,7 +72,14 @@ fn message(error: &LockError) -> String {
     let left =
         remaining.map(|left| format!(" for another {} unless renewed", short(left))).unwrap_or_default();
     let (key, who, waited) = (printable(key), printable(label), short(*waited));
-    format!("lock on `{key}` is busy: held by {who}{left}, waited {waited}")
+    // Without a holder, the store may not have been asked.
+    let advice = if remaining.is_none() && holder.is_some() {
+        "; the key has no expiry: if its holder has ended, free it by `distlock break`, and if it is no lock, choose \
+         another key or namespace"
+    } else {
+        ""
+    };
+    format!("lock on `{key}` is busy: held by {who}{left}, waited {waited}{advice}")
 }
 
 /// A message of the library, with flags and variables in place of methods and settings.

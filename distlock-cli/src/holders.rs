@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use distlock_core::{Holder, HolderKind, LockError};
+use distlock_core::{Holder, HolderKind, LockError, LockManager};
 use serde_json::json;
 use tokio::time::sleep;
 
 use crate::{
     args::{BreakOptions, ListOptions, Wait, WaitOptions, WhoOptions},
-    failure::{BUSY, Failure, USAGE},
+    failure::{BUSY, Failure, USAGE, say},
     json::{self, millis},
     output,
     server::Servers,
@@ -60,15 +60,29 @@ fn table(mut holders: Vec<Holder>, has_head: bool) -> String {
 
 /// `distlock who`: the holders of one key, which are several if it has permits.
 pub(crate) async fn who(servers: &Servers, options: &WhoOptions) -> Result<u8, Failure> {
-    let holders = servers.connect().await?.inspect_all(&options.key).await?;
+    let manager = servers.connect().await?;
+    let holders = manager.inspect_all(&options.key).await?;
+    if holders.is_empty() {
+        return report_free(servers, &manager, &options.key, options.json);
+    }
     let shown = |holder| if options.json { format!("{:#}\n", json::holder(holder)) } else { details(holder) };
     let between = if options.json { "" } else { "\n" };
-    output::print(&match (holders.is_empty(), options.json) {
-        (false, _) => holders.iter().map(shown).collect::<Vec<_>>().join(between),
-        (true, true) => "null\n".to_owned(),
-        (true, false) => format!("`{}` is free\n", printable(&options.key)),
-    })?;
+    output::print(&holders.iter().map(shown).collect::<Vec<_>>().join(between))?;
     Ok(if holders.iter().all(is_done) { FREE } else { 0 })
+}
+
+/// Says that a key is free, and where it was looked for: a program with another namespace locks another key.
+fn report_free(servers: &Servers, manager: &LockManager, key: &str, is_json: bool) -> Result<u8, Failure> {
+    if is_json {
+        output::print("null\n")?;
+    } else {
+        output::print(&format!("`{}` is free\n", printable(key)))?;
+        let (on_server, servers) = (printable(manager.key(key)?.as_str()), printable(&servers.name()));
+        say(&format!(
+            "looked for `{on_server}` at {servers}; `?namespace=..` in the URL names another namespace"
+        ));
+    }
+    Ok(FREE)
 }
 
 /// Whether nobody holds the key, and its work is done.
@@ -149,8 +163,7 @@ pub(crate) async fn break_lock(servers: &Servers, options: &BreakOptions) -> Res
     }
     let is_meant = |holder: &Holder| options.id.is_some() && holder.id() == options.id;
     let Some(holder) = holders.iter().find(|holder| is_meant(holder)).or(holders.first()) else {
-        output::print(&if options.json { "null\n".to_owned() } else { format!("`{key}` is free\n") })?;
-        return Ok(FREE);
+        return report_free(servers, &manager, &options.key, options.json);
     };
     let who = holder_of(holder);
     let is_told = holder.kind != HolderKind::Foreign;

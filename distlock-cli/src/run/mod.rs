@@ -108,7 +108,7 @@ async fn acquire(manager: &LockManager, options: &RunOptions) -> Result<LockGuar
 }
 
 fn request(manager: &LockManager, options: &RunOptions) -> LockRequest {
-    let mut request = manager.lock(&options.key).permits(options.permits);
+    let mut request = manager.lock(&options.key).permits(options.permits.into());
     if let Some(ttl) = &options.ttl {
         request = request.ttl(ttl.duration);
     }

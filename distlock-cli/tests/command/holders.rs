@@ -75,6 +75,7 @@ async fn who_shows_the_holder_and_never_its_token() {
     let server = RedisServer::start();
     let free = answer(&mut distlock_at(&server.url(), &["who", "order:42"])).await;
     assert_eq!((free.status, &*free.stdout), (1, "`order:42` is free\n"));
+    assert!(free.stderr.contains("looked for `lock:order:42` at 127.0.0.1:"), "{}", free.stderr);
     let _held = hold(&server, "order:42").await;
     let value: String = server.command(&["GET", "lock:order:42"]).await;
     let token = value.split(' ').next().expect("a token");

@@ -235,3 +235,25 @@ async fn a_command_with_once_is_run_again_only_if_it_has_failed() {
     );
     assert_eq!(once("echo again", &[]).await.stdout, "again\n");
 }
+
+#[tokio::test]
+async fn a_key_without_an_expiry_is_refused_with_the_way_to_free_it() {
+    let server = RedisServer::start();
+    server.command::<()>(&["SET", "lock:endless", "1"]).await;
+    server.command::<()>(&["SET", "lock:ends", "1", "EX", "600"]).await;
+    for (key, wait) in [("endless", "0s"), ("endless", "200ms"), ("ends", "0s"), ("ends", "200ms")] {
+        let refused =
+            answer(&mut distlock_at(&server.url(), &["run", key, "--wait", wait, "--", "true"])).await;
+        let is_advised = refused.stderr.contains("`distlock break`");
+        assert_eq!((refused.status, is_advised), (75, key == "endless"), "{}", refused.stderr);
+    }
+}
+
+#[tokio::test]
+async fn permits_that_no_server_could_give_are_a_wrong_command_line() {
+    for options in [&["0"][..], &["65"], &["2", "--fenced"], &["2", "--once", "20h"]] {
+        let arguments = [&["run", "backup", "--permits"], options, &["--", "true"]].concat();
+        let refused = answer(&mut distlock_at("memory://", &arguments)).await;
+        assert_eq!(refused.status, 64, "{}", refused.stderr);
+    }
+}

@@ -244,7 +244,8 @@ impl LockManager {
         &self.inner.namespace
     }
 
-    pub(crate) fn key(&self, name: &str) -> Result<Key, LockError> {
+    #[doc(hidden)]
+    pub fn key(&self, name: &str) -> Result<Key, LockError> {
         Key::new(&self.inner.namespace, name)
     }
 
