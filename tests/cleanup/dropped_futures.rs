@@ -3,11 +3,13 @@
 
 use std::{
     future::Future,
+    ops::ControlFlow,
     pin::{Pin, pin},
     time::Duration,
 };
 
 use distlock::{LockError, LockGuard, LockManager, MemoryStore, distributed_lock};
+use futures_util::FutureExt;
 use test_support::{Proxy, RedisServer, eventually};
 
 use crate::{TTL, manager, poll_once};
@@ -31,14 +33,17 @@ impl Managers {
         Self { locks: manager(proxy.url()).await, rival: manager(server.url()).await }
     }
 
-    /// Checks that the rival gets the keys soon.
+    /// Checks that the rival gets the keys soon, and both permits of `k`.
     async fn rival_gets_the_keys(&self, operation: &str, polls: usize) {
-        for key in ["j", "k", "l"] {
-            let free = self.rival.lock(key).wait(SOON).acquire().await;
-            match free {
-                Ok(guard) => guard.release().await.unwrap(),
-                Err(error) => panic!("{operation}, dropped after {polls} polls: {error}"),
-            }
+        let mut held = Vec::new();
+        for (key, permits) in [("j", 1), ("k", 1), ("k", 2), ("l", 1)] {
+            let free = self.rival.lock(key).permits(permits).wait(SOON).acquire().await;
+            held.push(
+                free.unwrap_or_else(|error| panic!("{operation}, dropped after {polls} polls: {error}")),
+            );
+        }
+        for guard in held {
+            guard.release().await.unwrap();
         }
     }
 }
@@ -123,12 +128,32 @@ async fn operation<'a>(name: &str, managers: &'a Managers) -> (Operation<'a>, Ve
                 nothing,
             )
         }
+        "once, wait" => {
+            let lock = locks.lock("k").once(Duration::from_millis(10)).wait_forever();
+            (Box::pin(async { lock.acquire().await.ok() }), vec![held(&managers.rival).await])
+        }
+        "permits" | "permits, wait" => {
+            // The rival has the first permit, so that the call asks for one that is not the lock's own key.
+            let mut held = vec![held(&managers.rival).await];
+            if name == "permits, wait" {
+                held.push(managers.rival.lock("k").permits(2).wait(SOON).acquire().await.unwrap());
+            }
+            let call = locks.lock("k").permits(2).wait_forever().run(tokio::task::yield_now());
+            (Box::pin(call.map(|_| None)), held)
+        }
+        "lead" | "lead, wait" => {
+            let call = locks.lock("k").lead(|_| tokio::task::yield_now().map(ControlFlow::Break));
+            (
+                Box::pin(call.map(|_| None)),
+                if name == "lead" { nothing } else { vec![held(&managers.rival).await] },
+            )
+        }
         _ => panic!("no operation {name}"),
     }
 }
 
 /// Every operation that awaits.
-const OPERATIONS: [&str; 10] = [
+const OPERATIONS: [&str; 15] = [
     "acquire",
     "fenced",
     "wait",
@@ -139,6 +164,11 @@ const OPERATIONS: [&str; 10] = [
     "several",
     "several, wait",
     "several, release",
+    "once, wait",
+    "permits",
+    "permits, wait",
+    "lead",
+    "lead, wait",
 ];
 
 /// Polls at most `polls` times, and returns whether the future has ended.

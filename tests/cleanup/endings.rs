@@ -3,11 +3,13 @@
 use std::{
     env,
     future::pending,
+    panic::AssertUnwindSafe,
     process::{Command, Stdio},
     time::Duration,
 };
 
 use distlock::{LockError, LockManager, distributed_lock};
+use futures_util::FutureExt;
 use test_support::{RedisServer, eventually};
 use tokio::time::timeout;
 
@@ -59,6 +61,34 @@ async fn an_aborted_task_releases_the_key() {
     call.abort();
     assert!(call.await.unwrap_err().is_cancelled());
     is_freed(&server).await;
+}
+
+#[distributed_lock(key = "once", once = "1d", locks = locks)]
+#[distributed_lock(keys = ["one", "other"], locks = locks)]
+#[distributed_lock(key = "permits", permits = 2, locks = locks)]
+async fn of_each_kind(
+    locks: &LockManager,
+    work: impl Future<Output = Result<(), Refused>>,
+) -> Result<(), Refused> {
+    work.await
+}
+
+#[tokio::test]
+async fn an_error_a_panic_and_a_drop_leave_nothing_of_any_kind_of_lock() {
+    let server = RedisServer::start();
+    let locks = manager(server.url()).await;
+    let _first = locks.lock("permits").permits(2).acquire().await.unwrap();
+    let nothing_is_left = || eventually(SOON, || async { server.keys().await == ["lock:permits"] });
+    let has_all = || async { assert_eq!(server.keys().await.len(), 5) };
+    of_each_kind(&locks, has_all().map(|()| Err(Refused))).await.unwrap_err();
+    nothing_is_left().await;
+    AssertUnwindSafe(of_each_kind(&locks, async { panic!("planned") })).catch_unwind().await.unwrap_err();
+    nothing_is_left().await;
+    tokio::select! {
+        _ = of_each_kind(&locks, pending()) => panic!("the call was refused"),
+        () = eventually(SOON, || async { server.keys().await.len() == 5 }) => {}
+    }
+    nothing_is_left().await;
 }
 
 #[tokio::test]

@@ -6,5 +6,6 @@ mod axum;
 mod errors;
 mod faults;
 mod held;
+mod kinds;
 mod loss;
 mod once;

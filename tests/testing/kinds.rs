@@ -1,0 +1,57 @@
+//! Several keys, permits and leaders, in tests of a program.
+
+use std::ops::ControlFlow;
+
+use distlock::{LockError, LostReason, testing::TestLocks};
+use futures_util::FutureExt;
+use tokio::task::yield_now;
+
+#[tokio::test(start_paused = true)]
+async fn each_of_several_keys_can_be_lost() {
+    let locks = TestLocks::new();
+    for lost in ["a", "b"] {
+        locks.lose(lost, LostReason::Expired);
+        let answer = locks.manager().lock_all(["a", "b"]).run(yield_now()).await;
+        assert!(matches!(&answer, Err(LockError::Lost { key, .. }) if key == lost), "{answer:?}");
+        locks.assert_released("a").await;
+        locks.assert_released("b").await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_permit_can_be_lost() {
+    let locks = TestLocks::new();
+    let take = || locks.manager().lock("provider").permits(2).acquire();
+    let (first, second) = (take().await.unwrap(), take().await.unwrap());
+    first.release().await.unwrap();
+    locks.lose("provider", LostReason::Expired);
+    assert!(!second.is_held());
+    drop(second);
+    locks.assert_released("provider").await;
+}
+
+#[tokio::test(start_paused = true)]
+#[should_panic(expected = "provider")]
+async fn a_key_is_not_released_while_a_permit_is_held() {
+    let locks = TestLocks::new();
+    let take = || locks.manager().lock("provider").permits(2).acquire();
+    let (first, _second) = (take().await.unwrap(), take().await.unwrap());
+    first.release().await.unwrap();
+    locks.assert_released("provider").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_that_has_lost_its_lock_has_a_second_term() {
+    let locks = TestLocks::new();
+    let mut terms = 0;
+    let led = locks.manager().lock("scheduler").lead(|_| {
+        terms += 1;
+        if terms == 1 {
+            locks.lose("scheduler", LostReason::Expired);
+        }
+        yield_now().map(ControlFlow::Break)
+    });
+    led.await.unwrap();
+    assert_eq!(terms, 2);
+    locks.assert_released("scheduler").await;
+}
