@@ -118,7 +118,11 @@ on_versions() {
 
 # The parts of `long`.
 long_soaks() { cargo test "${all[@]}" --test faults -- --ignored; }
-long_schedules() { cargo run --release -p faults -- simulate --seeds 2000; }
+long_schedules() {
+    cargo run --release -p faults -- simulate --seeds 2000
+    cargo run --release -p faults -- simulate --seeds 2000 --mixed
+    cargo run --release -p faults -- simulate --seeds 2000 --permits 2
+}
 long_quorum() { cargo run --release -p faults -- quorum --seeds 1000; }
 long_model() { cargo run --release -p protocol-model; }
 long_command() { cargo test "${all[@]}" --test command nemesis -- --ignored; }

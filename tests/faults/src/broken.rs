@@ -1,9 +1,9 @@
 //! Breaks promises one at a time, and counts how many schedules it takes to notice.
 //!
 //! Each row of `tests/faults/broken.md` names a patch. It is applied to a copy of the sources, which is built
-//! and runs schedules for a minute at the most. A patch of scripts alone is left to the server of the
-//! simulation, which takes no build. A row without a result is run, and so is one that has none because the
-//! patch was wrong.
+//! and runs schedules for a minute at the most with each of the [`Kinds`]. A patch of scripts alone is left to
+//! the server of the simulation, which takes no build. A row without a result is run, and so is one that has
+//! none because the patch was wrong.
 
 use std::{
     ffi::OsStr,
@@ -14,7 +14,7 @@ use std::{
 
 use mutations::{evidence, root, tree::Tree};
 
-use crate::Outcome;
+use crate::{Outcome, simulate::plan::Kinds};
 
 /// Runs the patches that have no result, or `only` this one, or all of them `again`.
 ///
@@ -82,16 +82,23 @@ fn find(sources: &Path, target: &Path, options: &[&OsStr], seconds: u64) -> Resu
         let first = errors.lines().find(|line| line.starts_with("error")).unwrap_or("no error");
         return Err(format!("does not compile: {first}"));
     }
-    let mut run = Command::new(target.join("release/faults"));
-    run.args(["simulate", "--once-broken", "--seeds", "10000000", "--seconds", &seconds.to_string()]);
-    let ran = run.args(options).output().map_err(|error| format!("it does not run: {error}"))?;
-    let text = String::from_utf8_lossy(&ran.stdout);
-    let count =
-        text.lines().find_map(|line| line.split_once(" schedules in ")).map_or("?", |(count, _)| count);
-    let mut found = text.lines().skip_while(|line| !line.starts_with("seed "));
-    let (Some(seed), Some(seen)) = (found.next(), found.next()) else {
-        return Ok(format!("not found in {count} | | a gap"));
-    };
-    let seed = seed.trim_start_matches("seed ").trim_end_matches(':');
-    Ok(format!("{count} | {seed} | {}", seen.trim().replace('|', "/")))
+    let mut count = 0;
+    for (_, kinds) in Kinds::ALL {
+        let mut run = Command::new(target.join("release/faults"));
+        run.args(["simulate", "--once-broken", "--seeds", "10000000", "--seconds", &seconds.to_string()]);
+        run.args(kinds.split_whitespace()).args(options);
+        let ran = run.output().map_err(|error| format!("it does not run: {error}"))?;
+        let text = String::from_utf8_lossy(&ran.stdout);
+        let schedules =
+            text.lines().find_map(|line| line.split_once(" schedules in ")?.0.parse::<u64>().ok());
+        let schedules = schedules.ok_or("it does not say how many schedules ran")?;
+        let mut found = text.lines().skip_while(|line| !line.starts_with("seed "));
+        if let (Some(seed), Some(seen)) = (found.next(), found.next()) {
+            let seed = seed.trim_start_matches("seed ").trim_end_matches(':');
+            let with = if kinds.is_empty() { String::new() } else { format!("with `{kinds}`, ") };
+            return Ok(format!("{schedules} | {seed} | {with}{}", seen.trim().replace('|', "/")));
+        }
+        count += schedules;
+    }
+    Ok(format!("not found in {count} | | a gap"))
 }

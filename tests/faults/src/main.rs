@@ -7,7 +7,7 @@ use faults::{
     options::Options,
     quorum,
     schedules::{Choice, run_all},
-    simulate::{ONCE_BROKEN, schedule, server::change_scripts},
+    simulate::{ONCE_BROKEN, plan::Kinds, schedule, server::change_scripts},
     soak,
 };
 
@@ -37,19 +37,25 @@ fn main() -> ExitCode {
 }
 
 /// Runs schedules of several processes and one server. `--once-broken` begins with those that once broke a
-/// promise. `--permits N` gives each key so many. `--scripts FILE` changes the scripts on the server as a patch of
-/// them says.
+/// promise. `--permits N` gives each key so many, and `--mixed` adds calls for several keys and leaders.
+/// `--scripts FILE` changes the scripts on the server as a patch of them says.
 fn simulate(mut options: Options) -> Outcome<bool> {
     let mut choice = Choice::read(&mut options, 1000)?;
     if options.flag("--once-broken") {
         choice.first = &ONCE_BROKEN;
     }
-    let permits = options.number("--permits")?.and_then(|number| usize::try_from(number).ok()).unwrap_or(1);
+    let kinds = match (options.number("--permits")?, options.flag("--mixed")) {
+        (Some(_), true) => return Err("several keys and leaders have no permits; leave out `--mixed`".into()),
+        (Some(permits), false) => Kinds::Permits(usize::try_from(permits)?),
+        (None, true) => Kinds::Mixed,
+        (None, false) => Kinds::Plain,
+    };
     if let Some(file) = options.value("--scripts")? {
         change_scripts(&fs::read_to_string(&file).map_err(|error| format!("{file}: {error}"))?);
     }
-    options.end(&format!("`--once-broken`, `--permits N`, `--scripts FILE`, {}", Choice::OPTIONS))?;
-    let sums = run_all(&choice, |seed, in_words| schedule(seed, permits, in_words));
+    options
+        .end(&format!("`--once-broken`, `--permits N`, `--mixed`, `--scripts FILE`, {}", Choice::OPTIONS))?;
+    let sums = run_all(&choice, |seed, in_words| schedule(seed, kinds, in_words));
     println!("{sums}");
     Ok(sums.failed.is_empty())
 }

@@ -5,38 +5,38 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use faults::{
     quorum::KINDS,
     schedules::Choice,
-    simulate::{ONCE_BROKEN, schedule},
+    simulate::{ONCE_BROKEN, plan::Kinds, schedule},
 };
 
 #[track_caller]
-fn keep_promises(permits: usize, seeds: impl IntoIterator<Item = u64>) {
+fn keep_promises(seeds: impl IntoIterator<Item = u64>) {
     for seed in seeds {
-        let violations = schedule(seed, permits, false).violations;
-        assert!(
-            violations.is_empty(),
-            "`faults simulate --permits {permits} --from {seed} --seeds 1 --trace`: {violations:#?}"
-        );
+        for (kinds, options) in Kinds::ALL {
+            let violations = schedule(seed, kinds, false).violations;
+            assert!(
+                violations.is_empty(),
+                "`faults simulate --from {seed} --seeds 1 --trace {options}`: {violations:#?}"
+            );
+        }
     }
 }
 
 #[test]
 fn a_seed_replays_exactly() {
     for seed in 0..5 {
-        assert_eq!(schedule(seed, 1, true), schedule(seed, 1, true), "seed {seed}");
+        assert_eq!(schedule(seed, Kinds::Mixed, true), schedule(seed, Kinds::Mixed, true), "seed {seed}");
     }
 }
 
 #[test]
 fn schedules_that_once_broke_a_promise_keep_it() {
-    keep_promises(1, ONCE_BROKEN);
-    keep_promises(2, ONCE_BROKEN);
+    keep_promises(ONCE_BROKEN);
 }
 
 #[test]
 fn schedules_of_fresh_seeds_keep_every_promise() {
     let first = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() * 1000;
-    keep_promises(1, first..first + 30);
-    keep_promises(2, first..first + 30);
+    keep_promises(first..first + 30);
 }
 
 #[test]

@@ -2,19 +2,22 @@
 
 use std::{
     future::{Future, poll_fn},
+    ops::ControlFlow,
     panic::{AssertUnwindSafe, catch_unwind},
     pin::pin,
     task::{Context, Poll},
     time::Duration,
 };
 
-use distlock_core::{LockError, LockGuard, LockManager, LockRequest, LostReason, simulation::InLane};
+use distlock_core::{
+    FencingToken, LockError, LockGuard, LockManager, LockRequest, LostReason, simulation::InLane,
+};
 use tokio::time::{sleep, timeout};
 
 use super::{
-    history::{CallId, lock_name},
+    history::{CallId, History, lock_name},
     network::Network,
-    plan::{Call, Form, KEYS, Wait},
+    plan::{Asks, Call, Form, KEYS, Wait},
 };
 
 /// The calls of a task, one after the other. Some go on in another lane of the process.
@@ -28,11 +31,14 @@ pub(crate) async fn make_calls(
     for call in calls {
         sleep(Duration::from_millis(call.pause_before)).await;
         let stays = call.moves_after.and(other).is_none();
-        let id = network.lock().history.call_started(process, stays.then_some(lane), &call);
-        let noted = Noted { network: network.clone(), id, key: call.key };
+        let start = |key| {
+            let call = Call { key, ..call.clone() };
+            (network.lock().history.call_started(process, stays.then_some(lane), &call), key)
+        };
+        let noted = Noted { network: network.clone(), records: call.keys().map(start).collect() };
         let request = request(&manager, &call);
         let (moves_after, dropped_after) = (call.moves_after, call.dropped_after);
-        let mut work = Box::pin(survived(make_call(noted, request, call)));
+        let mut work = Box::pin(survived(make_call(noted.clone(), request, call)));
         let outcome = match (moves_after.zip(other), dropped_after) {
             (Some((ms, other)), _) => match timeout(Duration::from_millis(ms), &mut work).await {
                 Ok(outcome) => outcome,
@@ -43,7 +49,7 @@ pub(crate) async fn make_calls(
             }
             (None, None) => work.await,
         };
-        network.lock().history.returned(id, &outcome);
+        noted.each(|history, id| history.returned(id, &outcome));
     }
 }
 
@@ -57,10 +63,17 @@ async fn survived(call: impl Future<Output = String>) -> String {
     poll_fn(poll).await
 }
 
+/// The name of a key for distlock.
+fn key_name(key: usize) -> String {
+    lock_name(key).trim_start_matches("lock:").to_owned()
+}
+
 fn request(manager: &LockManager, call: &Call) -> LockRequest {
-    let name = lock_name(call.key);
-    let mut request = manager.lock(name.trim_start_matches("lock:")).ttl(Duration::from_millis(call.ttl));
-    request = request.permits(call.permits);
+    let mut request = match call.asks {
+        Asks::AllKeys => manager.lock_all(call.keys().map(key_name)),
+        Asks::OneKey | Asks::ToLead => manager.lock(key_name(call.key)),
+    };
+    request = request.ttl(Duration::from_millis(call.ttl)).permits(call.permits);
     if call.fenced {
         request = request.fenced();
     }
@@ -81,7 +94,36 @@ fn request(manager: &LockManager, call: &Call) -> LockRequest {
     request
 }
 
+async fn body(noted: &Noted, guard: &LockGuard, call: &Call) {
+    noted.polled(guard);
+    for ms in &call.body {
+        sleep(Duration::from_millis(*ms)).await;
+        noted.polled(guard);
+    }
+}
+
+async fn lead(noted: &Noted, request: LockRequest, call: &Call) -> String {
+    let led = request.lead(|guard| async move {
+        noted.each(History::term_began);
+        noted.granted(&guard);
+        let _ends = Ends(noted);
+        if guard.fencing_token().is_none() {
+            noted.violated("leads without a fencing token");
+        }
+        body(noted, &guard, call).await;
+        ControlFlow::Break(())
+    });
+    let Err(error) = led.await else { return noted.done() };
+    if !matches!(&error, LockError::Store { source, .. } if !source.is_transient()) {
+        noted.violated("has not come to its end, and its leader does not stand again");
+    }
+    noted.failed(&error)
+}
+
 async fn make_call(noted: Noted, request: LockRequest, call: Call) -> String {
+    if call.asks == Asks::ToLead {
+        return lead(&noted, request, &call).await;
+    }
     let guard = match request.acquire().await {
         Ok(guard) => guard,
         Err(error) => return noted.failed(&error),
@@ -90,11 +132,7 @@ async fn make_call(noted: Noted, request: LockRequest, call: Call) -> String {
     let _ends = Ends(&noted);
     if call.form == Form::Run {
         let body = guard.run(async {
-            noted.polled(&guard);
-            for ms in &call.body {
-                sleep(Duration::from_millis(*ms)).await;
-                noted.polled(&guard);
-            }
+            body(&noted, &guard, &call).await;
             // The host is suspended in the middle of this poll.
             call.blocks.inspect(|ms| noted.network.lock().suspend(ms * 1000))
         });
@@ -132,10 +170,11 @@ async fn make_call(noted: Noted, request: LockRequest, call: Call) -> String {
 }
 
 /// Where a call is noted.
+#[derive(Clone)]
 struct Noted {
     network: Network,
-    id: CallId,
-    key: usize,
+    /// The record of each of its keys, with the number of the key.
+    records: Vec<(CallId, usize)>,
 }
 
 /// The end of a body, whatever ends it.
@@ -148,17 +187,21 @@ impl Drop for Ends<'_> {
 }
 
 impl Noted {
-    /// The name of the guard's lock on the server.
-    fn lock(&self, guard: &LockGuard) -> String {
-        lock_name(self.key + KEYS * guard.permit())
+    fn each(&self, note: impl Fn(&mut History, CallId)) {
+        for &(id, _) in &self.records {
+            note(&mut self.network.lock().history, id);
+        }
     }
 
     fn granted(&self, guard: &LockGuard) {
         let remaining = guard.remaining();
         let mut net = self.network.lock();
-        let on_server = net.lock_on_server(&self.lock(guard));
-        let token = guard.fencing_token().map(distlock_core::FencingToken::value);
-        net.history.granted(self.id, guard.permit(), token, micros(remaining), on_server);
+        for &(id, key) in &self.records {
+            let on_server = net.lock_on_server(&lock_name(key + KEYS * guard.permit()));
+            // Only key 0 guards the resource.
+            let token = guard.fencing_token_of(&key_name(key)).filter(|_| key == 0).map(FencingToken::value);
+            net.history.granted(id, guard.permit(), token, micros(remaining), on_server);
+        }
     }
 
     /// Notes a poll of the body: its lease is valid, and certain to be.
@@ -179,34 +222,35 @@ impl Noted {
         };
         if is_lost {
             self.ended();
-            self.network.lock().history.calls[self.id].is_lost = true;
+            self.each(|history, id| history.calls[id].is_lost = true);
         }
     }
 
     /// Notes that the lock was released, which also says that the work is done.
     fn done(&self) -> String {
-        self.network.lock().history.done(self.id);
+        self.each(History::done);
         "done".to_owned()
     }
 
     /// Notes an error. Gives back its text.
     fn failed(&self, error: &LockError) -> String {
-        let history = &mut self.network.lock().history;
-        match error {
-            LockError::Busy { holder: Some(holder), .. } => {
-                history.refused(self.id, holder.label.as_deref().unwrap_or_default());
+        self.each(|history, id| match error {
+            LockError::Busy { key, holder: Some(holder), .. }
+                if *key == key_name(history.calls[id].plan.key) =>
+            {
+                history.refused(id, holder.label.as_deref().unwrap_or_default());
             }
-            LockError::AlreadyDone { .. } => history.already_done(self.id),
-            LockError::Lost { reason, .. } => {
-                history.lost_lease(self.id, *reason == LostReason::Shutdown);
-            }
+            LockError::AlreadyDone { .. } => history.already_done(id),
+            LockError::Lost { reason, .. } => history.lost_lease(id, *reason == LostReason::Shutdown),
+            // Such a call would test nothing.
+            LockError::Config { .. } => history.violated(format!("call {id} is refused: {error}")),
             _ => {}
-        }
+        });
         error.to_string()
     }
 
     fn violated(&self, what: &str) {
-        self.network.lock().history.violated(format!("the body of call {} {what}", self.id));
+        self.each(|history, id| history.violated(format!("the body of call {id} {what}")));
     }
 
     fn observed(&self, guard: &LockGuard) {
@@ -215,12 +259,14 @@ impl Noted {
             return;
         }
         let mut net = self.network.lock();
-        let on_server = net.lock_on_server(&self.lock(guard));
-        net.history.observed(self.id, micros(remaining), on_server);
+        for &(id, key) in &self.records {
+            let on_server = net.lock_on_server(&lock_name(key + KEYS * guard.permit()));
+            net.history.observed(id, micros(remaining), on_server);
+        }
     }
 
     fn ended(&self) {
-        self.network.lock().history.ended(self.id);
+        self.each(History::ended);
     }
 }
 

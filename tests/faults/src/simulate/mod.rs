@@ -38,7 +38,7 @@ use calls::make_calls;
 use history::History;
 use hosts::{FORKED, Hosts, PLANNED};
 use network::{HostEvent, Network};
-use plan::{Fault, Plan, seconds};
+use plan::{Fault, Kinds, Plan, seconds};
 
 /// The seeds whose schedules once broke a promise, or break one in a planted fault. They mean the same as long as `Plan::draw` draws the same.
 ///
@@ -95,10 +95,10 @@ fn note_panics() {
     });
 }
 
-/// Runs the schedule of a seed, on keys with so many permits.
+/// Runs the schedule of a seed, with these kinds of locks.
 #[must_use]
-pub fn schedule(seed: u64, permits: usize, in_words: bool) -> Report {
-    let history = play(&Plan::draw(seed).with_permits(permits), in_words);
+pub fn schedule(seed: u64, kinds: Kinds, in_words: bool) -> Report {
+    let history = play(&Plan::draw(seed).with(kinds), in_words);
     Report {
         counts: vec![
             ("acquisitions", history.calls.len() as u64),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::{CallRecord, History, lock_name};
 use crate::simulate::{
     hosts::FORKED,
-    plan::{KEYS, Wait},
+    plan::{Asks, KEYS},
     server::data::{Data, Value, in_order},
 };
 
@@ -160,6 +160,12 @@ impl History {
             let Some(until) = self.kept_until(call) else { return 0 };
             left_at = left_at.max(until);
         }
+        // A call for all keys keeps the lower ones while it waits for a higher one, and never the highest.
+        let keeps =
+            |call: &&CallRecord| call.plan.asks == Asks::AllKeys && call.granted.is_none() && key + 1 < KEYS;
+        for call in self.calls.iter().filter(keeps) {
+            left_at = left_at.max(call.returned.map_or(now, |returned| returned.at));
+        }
         if self.is_of_absent(key, now) {
             self.keys[key].excused_at = now;
         }
@@ -198,9 +204,7 @@ impl History {
     /// Whether a call waits for the key in a process that runs.
     fn waits(&self, call: &CallRecord, key: usize, now: u64) -> bool {
         call.plan.key == key % KEYS
-            && call.plan.wait != Wait::None
-            && call.granted.is_none()
-            && call.returned.is_none()
+            && call.is_waiting()
             && !self.is_gone(call.process)
             && !self.stills_of(call.process).iter().any(|(from, until)| (*from..*until).contains(&now))
     }

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::{
     hosts::FORKED,
-    plan::{Call, Form, KEYS, Plan, Wait},
+    plan::{Asks, Call, Form, KEYS, Plan, Wait},
     server::{Handled, commands::Session},
 };
 use crate::judge::Held;
@@ -38,7 +38,7 @@ pub fn lock_name(lock: usize) -> String {
     String::from_utf8(name).expect("text")
 }
 
-/// A call and what became of it.
+/// A call and what became of it. Each key of a call has a record, and so has each term of a leader.
 #[derive(Clone, Debug)]
 pub struct CallRecord {
     pub process: u32,
@@ -62,6 +62,34 @@ pub struct CallRecord {
     /// How many writings its body has read, if the resource accepted its token.
     read: Option<usize>,
     pub returned: Option<Stamp>,
+}
+
+impl CallRecord {
+    fn new(process: u32, lane: Option<usize>, plan: Call, started: Stamp) -> Self {
+        Self {
+            process,
+            lane,
+            plan,
+            started,
+            granted: None,
+            last_valid: None,
+            valid_until: 0,
+            is_lost: false,
+            superseded_by: None,
+            ended: None,
+            done: None,
+            read: None,
+            returned: None,
+        }
+    }
+
+    /// Whether the call is known to wait for this key. One for all keys may wait for another, and a leader may pause.
+    fn is_waiting(&self) -> bool {
+        self.plan.asks == Asks::OneKey
+            && self.plan.wait != Wait::None
+            && self.granted.is_none()
+            && self.returned.is_none()
+    }
 }
 
 /// When something was noted.
@@ -98,7 +126,7 @@ pub struct History {
     pub calm_from: u64,
     number: u64,
     /// A resource that accepts writes by fencing tokens, as users build one: the highest token that it was
-    /// shown, and how many writings it has accepted. Calls ask for a token on key 0 alone.
+    /// shown, and how many writings it has accepted. It is guarded by key 0.
     resource: (u64, usize),
     keys: Vec<KeyWatch>,
     /// When each process stood still: from, until.
@@ -193,22 +221,17 @@ impl History {
         let id = self.calls.len();
         self.note(format_args!("call {id} of process {process} begins: {plan:?}"));
         let started = self.stamp();
-        self.calls.push(CallRecord {
-            process,
-            lane,
-            plan: plan.clone(),
-            started,
-            granted: None,
-            last_valid: None,
-            valid_until: 0,
-            is_lost: false,
-            superseded_by: None,
-            ended: None,
-            done: None,
-            read: None,
-            returned: None,
-        });
+        self.calls.push(CallRecord::new(process, lane, plan.clone(), started));
         id
+    }
+
+    /// Notes that a leader begins a term. The record of its term before gets another id.
+    pub fn term_began(&mut self, id: CallId) {
+        let call = &mut self.calls[id];
+        let Some(ended) = call.ended else { return };
+        let next = CallRecord::new(call.process, call.lane, call.plan.clone(), ended);
+        let before = std::mem::replace(call, next);
+        self.calls.push(CallRecord { returned: Some(ended), ..before });
     }
 
     /// Notes that the call has its lock, which it believes in for `remaining`. `on_server` is the lock there,
@@ -413,8 +436,7 @@ impl History {
             other.started.number < call.started.number
                 && (other.process, other.lane, other.plan.key) == (call.process, call.lane, call.plan.key)
                 && (other.plan.fair, other.plan.wait) == (true, Wait::Forever)
-                && other.granted.is_none()
-                && other.returned.is_none()
+                && other.is_waiting()
                 // It may just have learned that its work is done.
                 && other.plan.once.is_none()
         };

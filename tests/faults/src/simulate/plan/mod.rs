@@ -35,12 +35,40 @@ pub enum Form {
     Run,
 }
 
+/// What a call asks for.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Asks {
+    OneKey,
+    /// All keys by `lock_all`. It names its own key first.
+    AllKeys,
+    /// Terms by `lead`, until its body has come to its end in one.
+    ToLead,
+}
+
+/// Which kinds of locks a schedule has. A seed has the same faults with each.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Kinds {
+    /// Locks of one key, some with `once`.
+    Plain,
+    /// Each key has so many permits.
+    Permits(usize),
+    /// Calls for all keys and leaders, beside the plain ones.
+    Mixed,
+}
+
+impl Kinds {
+    /// One of each, with the options by which `faults simulate` runs it.
+    pub const ALL: [(Self, &str); 3] =
+        [(Self::Plain, ""), (Self::Mixed, "--mixed"), (Self::Permits(2), "--permits 2")];
+}
+
 /// One call of a process. All durations are in ms.
 #[derive(Clone, Debug)]
 pub struct Call {
     pub pause_before: u64,
     /// The number of the key.
     pub key: usize,
+    pub asks: Asks,
     pub permits: usize,
     pub ttl: u64,
     pub wait: Wait,
@@ -60,6 +88,14 @@ pub struct Call {
     pub once: Option<u64>,
     /// The host is suspended for this time in the last poll of the body, so that this poll takes as long.
     pub blocks: Option<u64>,
+}
+
+impl Call {
+    /// The numbers of its keys, in the order in which it names them.
+    pub fn keys(&self) -> impl Iterator<Item = usize> {
+        let count = if self.asks == Asks::AllKeys { KEYS } else { 1 };
+        (self.key..self.key + count).map(|key| key % KEYS)
+    }
 }
 
 /// A whole schedule.
@@ -120,7 +156,7 @@ impl Plan {
         // Drawn apart, so that older seeds keep their schedules.
         let remembers = &mut Chance::new(seed, 4);
         for call in tasks.iter_mut().flat_map(|(_, _, calls)| calls) {
-            let may_remember = call.fair && call.at_least == 0 && call.permits == 1;
+            let may_remember = call.fair && call.at_least == 0;
             let window = remembers.pick(&[50, 500, 5000]);
             call.once = (remembers.one_in(4) && may_remember).then_some(window);
         }
@@ -156,12 +192,24 @@ impl Plan {
         Self { seed, lanes, forks, permits: 1, tasks, faults, stops, latency, puts_off }
     }
 
-    /// The same schedule on keys with so many permits, which have neither fencing tokens nor local hand-overs.
+    /// The same schedule with these kinds of locks. A call loses the settings that its kind excludes.
     #[must_use]
-    pub fn with_permits(mut self, permits: usize) -> Self {
-        self.permits = permits;
-        for call in self.tasks.iter_mut().flat_map(|(_, _, calls)| calls).filter(|_| permits > 1) {
-            (call.permits, call.fenced, call.fair) = (permits, false, true);
+    pub fn with(mut self, kinds: Kinds) -> Self {
+        let chance = &mut Chance::new(self.seed, 5);
+        for call in self.tasks.iter_mut().flat_map(|(_, _, calls)| calls) {
+            match kinds {
+                Kinds::Permits(permits @ 2..) => {
+                    (self.permits, call.permits, call.fenced) = (permits, permits, false);
+                }
+                Kinds::Mixed if chance.one_in(3) => call.asks = Asks::AllKeys,
+                Kinds::Mixed if chance.one_in(3) => {
+                    (call.asks, call.form, call.wait) = (Asks::ToLead, Form::Run, Wait::Forever);
+                    // A body that blocks its thread would lose each term.
+                    (call.at_least, call.blocks) = (0, None);
+                }
+                _ => continue,
+            }
+            (call.fair, call.once) = (true, None);
         }
         self
     }
@@ -331,6 +379,7 @@ impl Style {
         Call {
             pause_before: chance.below(self.pauses + 1),
             key,
+            asks: Asks::OneKey,
             permits: 1,
             ttl,
             wait,
