@@ -2,11 +2,12 @@
 //! receipt, from whatever replica and after a restart.
 //!
 //! ```sh
-//! DISTLOCK_URL=redis://127.0.0.1/ cargo run --example idempotent_payments --features axum,replay
+//! DISTLOCK_URL=redis://127.0.0.1/ cargo run --example idempotent_payments
 //! curl -i localhost:3000/payments -H 'idempotency-key: 7d3c6ee4' -H 'content-type: application/json' \
 //!     -d '{"customer": 7, "cents": 995}'      # send it as often as you like, then with other cents
 //! ```
-//! `DISTLOCK_URL` names the store (default: memory), and `PORT` the port (default: 3000).
+//! `DISTLOCK_URL` names the store (default: memory), and `PORT` the port (default: 3000). A program of your own
+//! needs the features `axum` and `replay`.
 
 use std::{env, error::Error, time::Duration};
 
@@ -52,8 +53,9 @@ async fn charge(idempotency_key: String, payment: Payment) -> Result<Receipt, Lo
 
 async fn pay(headers: HeaderMap, Json(payment): Json<Payment>) -> Response {
     let key = headers.get("idempotency-key").and_then(|key| key.to_str().ok()).unwrap_or_default();
-    if key.is_empty() {
-        return (StatusCode::BAD_REQUEST, "the header idempotency-key is missing").into_response();
+    if !(1..=255).contains(&key.len()) {
+        return (StatusCode::BAD_REQUEST, "the header idempotency-key needs 1 to 255 characters")
+            .into_response();
     }
     // In a task of its own: axum drops a handler whose client has gone, and the charge would stop half-way.
     match tokio::spawn(charge(key.to_owned(), payment)).await {

@@ -1,8 +1,9 @@
 //! A job that every replica starts, and that is done once. If the replica that does it dies, the next one begins.
 //!
 //! ```sh
-//! DISTLOCK_URL=redis://127.0.0.1/ cargo run --example nightly_job   # in several terminals; kill the first one
+//! DISTLOCK_URL=redis://127.0.0.1/ cargo run --example nightly_job -- 2026-11-24   # in several terminals
 //! ```
+//! The argument is the day, as the scheduler names it. Kill the replica that begins, and see the next one take over.
 //! Without `DISTLOCK_URL`, one process plays three replicas.
 
 use std::{env, time::Duration};
@@ -19,7 +20,8 @@ async fn clean_up(date: &str, replica: u32) -> Result<Option<u32>, LockError> {
 }
 
 async fn night(replica: u32) -> Result<(), LockError> {
-    match clean_up("2026-11-23", replica).await? {
+    let date = env::args().nth(1).unwrap_or_else(|| "2026-11-23".to_owned());
+    match clean_up(&date, replica).await? {
         Some(removed) => println!("replica {replica}: removed {removed} rows"),
         None => println!("replica {replica}: skipped, another replica has done it"),
     }

@@ -28,14 +28,15 @@ async fn set_balance(account: &'static str, cents: u64) {
     ACCOUNTS.lock().unwrap_or_else(PoisonError::into_inner).insert(account, cents);
 }
 
-/// Without the lock, two transfers would read one balance, and one of them would be lost.
+/// Without the lock, two transfers would read one balance, and one of them would be lost. Returns whether
+/// the account had enough.
 #[distributed_lock(keys = ["account:{from}", "account:{to}"], wait = "30s")]
-async fn transfer(from: &'static str, to: &'static str, cents: u64) -> Result<(), LockError> {
-    let left = balance(from).await.saturating_sub(cents);
+async fn transfer(from: &'static str, to: &'static str, cents: u64) -> Result<bool, LockError> {
+    let Some(left) = balance(from).await.checked_sub(cents) else { return Ok(false) };
     set_balance(from, left).await;
     let sum = balance(to).await + cents;
     set_balance(to, sum).await;
-    Ok(())
+    Ok(true)
 }
 
 #[tokio::main]

@@ -88,6 +88,8 @@ fn nightly_job_is_done_once_although_a_replica_dies_half_way() {
     let (second, late) = (text(second), text(replica()));
     assert!(second.contains("cleaning up") && second.contains("removed 17 rows"), "{second}");
     assert!(late.contains("skipped") && !late.contains("cleaning up"), "{late}");
+    let (_, next_day, errors) = run(example("nightly_job").arg("2026-11-24").env("DISTLOCK_URL", &url));
+    assert!(next_day.contains("removed 17 rows"), "{next_day}{errors}");
 }
 
 #[test]
@@ -119,6 +121,17 @@ fn the_provider_has_five_requests_at_a_time() {
         assert_eq!(text.matches("goes over connection").count(), 20, "{text}");
         assert!(text.contains("20 requests, 5 at a time"), "{text}");
     }
+}
+
+#[tokio::test]
+async fn the_provider_shares_its_permits_with_other_processes() {
+    let server = RedisServer::start();
+    let locks = distlock::LockManager::connect(server.url()).await.unwrap();
+    let take = || locks.lock("provider:acme").permits(5).acquire();
+    let _held = [take().await.unwrap(), take().await.unwrap()];
+    let (success, text, errors) = run(example("provider").env("DISTLOCK_URL", server.url()));
+    assert!(success && text.contains("20 requests"), "{text}{errors}");
+    assert!(!text.contains("connection 0") && !text.contains("connection 1"), "{text}");
 }
 
 #[test]

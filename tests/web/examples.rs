@@ -102,6 +102,7 @@ async fn idempotent_payments_charges_once_for_a_key_on_all_replicas_and_after_a_
         tokio::join!(pay(&one, "a", 995), pay(&other, "a", 995), pay(&one, "a", 995));
     assert!(first.0 == 200 && first.1.contains("995"), "{first:?}");
     assert_eq!([&second, &third], [&first; 2]);
+    assert_eq!(pay(&one, "a", 995).await, first);
     drop((one, other));
     let [one, other] = replicas();
     assert_eq!(pay(&other, "a", 995).await, first);
@@ -110,4 +111,5 @@ async fn idempotent_payments_charges_once_for_a_key_on_all_replicas_and_after_a_
     let next = pay(&one, "b", 995).await;
     assert!(next.0 == 200 && next.1 != first.1, "{next:?}");
     assert_eq!(pay(&one, "", 995).await.0, 400);
+    assert_eq!(pay(&one, &"x".repeat(5000), 995).await.0, 400);
 }
