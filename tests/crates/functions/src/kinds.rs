@@ -1,5 +1,5 @@
 //! `once`, `replay`, `keys` and `permits` on functions of each shape, and with all that goes with them.
-#![deny(clippy::shadow_same, clippy::shadow_unrelated)]
+#![deny(clippy::shadow_reuse, clippy::shadow_same, clippy::shadow_unrelated)]
 
 use axum::{http::StatusCode, response::IntoResponse};
 use distlock::{LockError, distributed_lock};
