@@ -10,6 +10,7 @@ mod contention;
 mod failed_attempts;
 mod fencing;
 mod heals;
+mod kinds;
 mod late_node;
 mod late_nodes;
 mod leases;

@@ -97,3 +97,34 @@ fn renewals_and_losses_are_counted_with_their_reason() {
         assert_eq!(read("distlock_lost_total{template=\"lost\",reason=\"max_hold\"}"), Some(1.0));
     });
 }
+
+#[test]
+fn each_key_of_a_list_and_each_permit_counts_as_held() {
+    with_exporter(async |read| {
+        let locks = LockManager::in_memory();
+        let permit = locks.lock("k").permits(2);
+        let mut guards = Vec::new();
+        for lock in [locks.lock_all(["a", "b"]), permit.clone(), permit] {
+            guards.push(lock.template("kinds").acquire().await.unwrap());
+        }
+        assert_eq!(read("distlock_held{template=\"kinds\"}"), Some(4.0));
+        drop(guards);
+        assert_eq!(read("distlock_held{template=\"kinds\"}"), Some(0.0));
+    });
+}
+
+#[test]
+fn work_that_is_done_already_and_work_without_a_note_are_counted() {
+    with_exporter(async |read| {
+        let locks = LockManager::in_memory();
+        let lock = || locks.lock("k").template("once").once(SECOND * 9).wait(SECOND).max_hold(SECOND);
+        let late = lock().acquire().await.unwrap();
+        sleep(SECOND * 2).await;
+        late.release().await.unwrap_err();
+        assert_eq!(read("distlock_not_marked_total{template=\"once\"}"), Some(1.0));
+        lock().acquire().await.unwrap().release().await.unwrap();
+        lock().acquire().await.unwrap_err();
+        assert_eq!(read("distlock_already_done_total{template=\"once\"}"), Some(1.0));
+        assert_eq!(read("distlock_held{template=\"once\"}"), Some(0.0));
+    });
+}

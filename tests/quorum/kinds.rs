@@ -1,0 +1,56 @@
+//! The kinds of locks that a quorum has: several keys, and a leader.
+
+use std::{
+    cell::{Cell, RefCell},
+    future::pending,
+    ops::ControlFlow,
+    time::Duration,
+};
+
+use test_support::{eventually, in_time};
+use tokio::time::sleep;
+
+use crate::{NEVER, SOON, nodes_with, quorum, servers};
+
+#[tokio::test]
+async fn lists_in_opposite_orders_take_turns_while_a_node_is_down() {
+    let mut servers = servers::<3>();
+    servers[2].stop();
+    let (is_inside, tokens) = (Cell::new(false), RefCell::new(Vec::new()));
+    let transfers = async |keys: [&str; 2]| {
+        let locks = quorum(&servers).ttl(NEVER).response_timeout(SOON).build().unwrap();
+        for _ in 0..10 {
+            let guard = locks.lock_all(keys).fenced().wait(SOON).acquire().await.unwrap();
+            assert!(!is_inside.replace(true));
+            tokens.borrow_mut().push(["a", "b"].map(|key| guard.fencing_token_of(key).unwrap()));
+            sleep(Duration::from_millis(2)).await;
+            is_inside.set(false);
+            guard.release().await.unwrap();
+        }
+    };
+    tokio::join!(transfers(["a", "b"]), transfers(["b", "a"]));
+    assert!(tokens.take().is_sorted_by(|one, next| one[0] < next[0] && one[1] < next[1]));
+    for key in ["lock:a", "lock:b"] {
+        eventually(SOON, async || nodes_with(&servers[..2], key).await == 0).await;
+    }
+}
+
+#[tokio::test]
+async fn a_leader_that_a_majority_has_forgotten_is_stopped_and_gets_a_higher_term() {
+    let servers = servers::<3>();
+    let locks = quorum(&servers).ttl(NEVER).response_timeout(SOON).build().unwrap();
+    let first = Cell::new(None);
+    let led = locks.lock("k").lead(async |lease| {
+        if first.get().is_some() {
+            return ControlFlow::Break(lease.fencing_token());
+        }
+        first.set(lease.fencing_token());
+        eventually(SOON, async || nodes_with(&servers, "lock:k").await == 3).await;
+        for server in &servers[..2] {
+            server.command::<u8>(&["DEL", "lock:k"]).await;
+        }
+        lease.renew().await.unwrap_err();
+        pending().await
+    });
+    assert!(in_time(SOON, led).await.unwrap() > first.get());
+}
