@@ -132,3 +132,13 @@ async fn a_result_is_kept_up_to_the_limit_that_is_set() {
     })
     .await;
 }
+
+#[distributed_lock(key = "rates", once = "1m", replay)]
+async fn rates() -> Answer<Vec<f64>> {
+    Ok((1..100).map(|divisor| 100.0 / f64::from(divisor)).collect())
+}
+
+#[tokio::test(start_paused = true)]
+async fn floating_point_numbers_are_given_back_to_the_last_bit() {
+    alone(async { assert_eq!(rates().await.unwrap(), rates().await.unwrap()) }).await;
+}
