@@ -138,8 +138,9 @@ long_upgrade() {
 # The messages to mistakes under the attribute, from the newest compiler that can be had.
 long_compiler() {
     command -v micromamba >/dev/null || { echo "test.sh: install micromamba first" >&2; exit 1; }
+    # This empties the prefix, so the build is beside it.
     micromamba create --quiet --yes --prefix target/newest --override-channels --channel conda-forge rust
-    RUSTC=$PWD/target/newest/bin/rustc cargo test -p distlock --all-features --test ui --target-dir target/newest/build
+    RUSTC=$PWD/target/newest/bin/rustc cargo test -p distlock --all-features --test ui --target-dir target/newest-build
 }
 long_package() {
     # Cargo takes all packages of one version to be the same, also those of an earlier commit.

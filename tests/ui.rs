@@ -1,12 +1,19 @@
 //! Compile errors: the mistakes in each file of `ui` get the messages in the file beside it, and no others.
+//!
+//! rustc changes its own words from version to version. Another compiler than the one that has written the files
+//! must find the same mistakes at the same places, and say our words.
 
 use std::{fs, process::Command};
 
 /// How cargo has compiled this test. The files of `ui` are compiled with the same `distlock`.
 const RUSTC: &[&str] = &rustc_command::rustc_command!();
+/// The version of the compiler that has written the messages.
+const WRITTEN_BY: &str = "tests/ui/compiler.txt";
 
 #[test]
 fn every_mistake_gets_its_message() {
+    let version = Command::new(RUSTC[0]).arg("--version").output().unwrap().stdout;
+    let is_same_compiler = fs::read(WRITTEN_BY).unwrap() == version;
     let mut differences = Vec::new();
     for entry in fs::read_dir("tests/ui").expect("the mistakes are in tests/ui") {
         let name = entry.unwrap().file_name().into_string().unwrap();
@@ -15,10 +22,11 @@ fn every_mistake_gets_its_message() {
         let messages = messages(&format!("tests/ui/{name}.rs"));
         if std::env::var_os("UPDATE_MESSAGES").is_some() {
             fs::write(golden, messages).unwrap();
+            fs::write(WRITTEN_BY, &version).unwrap();
             continue;
         }
         let expected = fs::read_to_string(&golden).unwrap_or_default();
-        if messages != expected {
+        if gist(&messages) != gist(&expected) || is_same_compiler && messages != expected {
             let missing = only_in(&expected, &messages);
             let unexpected = only_in(&messages, &expected);
             differences.push(format!("{golden} has:\n\n{missing}\n\nrustc says:\n\n{unexpected}\n"));
@@ -65,6 +73,19 @@ fn without_other_files(messages: &str) -> String {
         }
     }
     kept
+}
+
+/// The first line and the place of each message. Of an error that only rustc words, the code stands for the line:
+/// ours have none, or that of a missing trait.
+fn gist(messages: &str) -> Vec<(&str, &str)> {
+    let lines = messages.lines().zip(messages.lines().skip(1));
+    let heads = lines.filter(|(line, _)| line.starts_with("error") || line.starts_with("warning"));
+    heads
+        .map(|(line, place)| match line.split_once("]: ") {
+            Some((code, _)) if code.starts_with("error[") && code != "error[E0277" => (code, place.trim()),
+            _ => (line, place.trim()),
+        })
+        .collect()
 }
 
 /// The messages of `these` that `those` has not.
