@@ -1,8 +1,12 @@
-//! A mutex that stays usable after a panic, a count that can be waited for, and work that a drop does.
+//! What std and tokio lack: a mutex that stays usable after a panic, a count that can be waited for, work that a drop
+//! does, and a future that is made in its box.
 
-use std::sync::{
-    self, MutexGuard, PoisonError,
-    atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst},
+use std::{
+    pin::Pin,
+    sync::{
+        self, MutexGuard, PoisonError,
+        atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst},
+    },
 };
 
 use tokio::sync::Notify;
@@ -74,4 +78,14 @@ impl<F: FnMut()> Drop for OnDrop<F> {
     fn drop(&mut self) {
         self.0();
     }
+}
+
+/// Allocates a future's place, and makes the future there.
+///
+/// `Box::pin` is given a future that was made on the stack, and copies all of it. Here the compiler writes only what
+/// the future begins with, since nothing can fail between the allocation and the future.
+#[inline]
+pub(crate) fn pinned<F: Future>(make: impl FnOnce() -> F) -> Pin<Box<F>> {
+    let place = Box::new_uninit();
+    Box::into_pin(Box::write(place, make()))
 }

@@ -203,6 +203,12 @@ impl WaitQueues {
 }
 
 impl WaitQueue {
+    /// Whether the store has a queue for the key, and the waiter behind this runtime's holder has yet to take its turn.
+    pub(crate) fn awaits_contender(&self) -> bool {
+        let state = self.state.lock();
+        state.was_queued && state.held_here && state.next.is_none()
+    }
+
     /// Takes the waiter that the release about to be sent should hand the key to.
     pub(crate) fn take_next(&self) -> Option<NextWaiter> {
         let mut state = self.state.lock();

@@ -47,6 +47,18 @@ async fn a_connection_that_cannot_be_used_is_found_at_connect() {
     assert!(matches!(error, LockError::Store { .. }), "{error}");
 }
 
+/// Otherwise each call would leave a release behind, for which a shutdown waits.
+#[tokio::test]
+async fn a_call_over_a_closed_connection_knows_that_it_has_sent_nothing() {
+    let mut server = RedisServer::start();
+    let mut connection = client(&server).get_multiplexed_async_connection().await.unwrap();
+    let locks = LockManager::builder().connection(connection.clone()).connect().await.unwrap();
+    server.stop();
+    redis::cmd("PING").exec_async(&mut connection).await.unwrap_err();
+    let error = locks.lock("k").acquire().await.unwrap_err();
+    assert!(matches!(&error, LockError::Store { source, .. } if !source.outcome_unknown()), "{error:#?}");
+}
+
 #[tokio::test]
 async fn a_server_that_is_not_fit_is_found_at_the_first_use_of_a_connection() {
     let no_get = RedisServer::start_with(&["--rename-command", "GET", "unknown"]);

@@ -63,6 +63,20 @@ async fn a_contended_acquisition_within_a_process_takes_one_command() {
     assert!(scripts <= TASKS * EACH * 12 / 10, "{scripts} scripts");
 }
 
+/// The next waiter has not had its turn when such a body ends.
+#[tokio::test]
+async fn bodies_without_an_await_pass_the_key_on_by_one_command() {
+    let server = RedisServer::start();
+    let (locks, rival) = (manager(server.url()).await, manager(server.url()).await);
+    let held = rival.lock("k").acquire().await.unwrap();
+    let tasks: JoinSet<_> = (0..50).map(|_| locks.lock("k").wait_forever().run(async {})).collect();
+    queue_has(&server, 1).await;
+    held.release().await.unwrap();
+    assert!(in_time(SOON, tasks.join_all()).await.iter().all(Result::is_ok));
+    let scripts = scripts(&server).await;
+    assert!(scripts < 75, "{scripts} scripts");
+}
+
 #[tokio::test]
 async fn a_lease_that_is_handed_over_locally_takes_no_command() {
     let scripts = contend(false).await;

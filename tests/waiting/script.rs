@@ -6,6 +6,7 @@ use redis::Value;
 use test_support::RedisServer;
 use tokio::time::sleep;
 
+const PASS_ON: &str = include_str!("../../distlock-core/src/store/redis/lua/pass_on.lua");
 const DRAW: &str = include_str!("../../distlock-core/src/store/redis/lua/draw.lua");
 const QUEUE: &str = include_str!("../../distlock-core/src/store/redis/lua/queue.lua");
 
@@ -34,18 +35,20 @@ impl Queue {
 
     /// Runs the script, and gives back its answer in short: what is left of a lease is left out.
     async fn run(&self, ended: &str, left: &str, entry: Option<&str>) -> String {
-        let script = format!("{DRAW}\n{QUEUE}");
+        let script = format!("{PASS_ON}{DRAW}{QUEUE}");
         let mut command = vec!["EVAL", &script, "5", "k", "note", "waiters", "counter", "earlier", ended];
-        command.extend([entry.unwrap_or_default(), left]);
+        command.push(entry.unwrap_or_default());
+        command.extend(Some(left).filter(|left| !left.is_empty()));
         match self.server.command::<Value>(&command).await {
+            Value::Int(2) => "waits".to_owned(),
+            Value::Int(3) => "polls".to_owned(),
             Value::Int(number) => number.to_string(),
             Value::Array(parts) => match &parts[..] {
-                [Value::Int(-1), Value::Int(-2 | -1)] => "polls".to_owned(),
                 [Value::Int(kind), Value::Int(_token)] => format!("{kind} and a token"),
-                [Value::Int(0), Value::Int(_), Value::BulkString(holder)] => {
+                [Value::Int(2), Value::Int(_), Value::BulkString(holder)] => {
                     format!("waits for {}", name_of(holder))
                 }
-                [Value::Int(-1), Value::Int(_), Value::BulkString(holder)] => {
+                [Value::Int(3), Value::Int(_), Value::BulkString(holder)] => {
                     format!("polls beside {}", name_of(holder))
                 }
                 other => format!("{other:?}"),
@@ -82,18 +85,18 @@ async fn owners_ask_in_turn_and_the_first_that_came_is_next() {
     let earlier = entry('d', 5000, true, "ears");
     for (ended, left, asks, answer, waiters) in [
         ("", "", Some(&a), "1", 0),
-        ("", "", Some(&a), "2", 0),
+        ("", "", Some(&a), "1", 0),
         ("", "", Some(&b), "waits for a", 1),
         ("", "", Some(&c), "waits for a", 2),
         ("", "", Some(&earlier), "waits for a", 3),
         // It came first, by its own account.
         (&owner('a'), "", None, "1", 2),
-        ("", "", Some(&earlier), "2 and a token", 2),
+        ("", "", Some(&earlier), "1 and a token", 2),
         // A waiter gives up.
         (&owner('b'), &b, None, "1", 1),
         (&owner('b'), &b, None, "0", 1),
         // The release names a waiter of its process, and another one came before.
-        (&owner('d'), "", Some(&b), "waits for c", 1),
+        (&owner('d'), "", Some(&b), "waits", 1),
         (&owner('d'), "", Some(&b), "0", 1),
         (&owner('c'), "", None, "1", 0),
         (&owner('b'), "", Some(&a), "1", 0),
@@ -108,6 +111,19 @@ async fn owners_ask_in_turn_and_the_first_that_came_is_next() {
     assert_eq!(queue.value().await, "");
 }
 
+#[tokio::test]
+async fn a_lock_without_the_mark_is_passed_on_without_a_look_at_the_queue() {
+    let queue = Queue::new().await;
+    queue.server.command::<()>(&["SET", "k", &owner('a'), "PX", "1000"]).await;
+    assert_eq!(queue.run(&owner('a'), "", Some(&entry('b', 5, false, "ears"))).await, "1");
+    assert_eq!(queue.value().await, owner('b'));
+    assert!(queue.server.command::<i64>(&["PTTL", "k"]).await > 20_000);
+    assert_eq!(queue.server.calls(&["time", "zrange"]).await, 0);
+    queue.server.command::<()>(&["CONFIG", "SET", "maxmemory", "1"]).await;
+    assert_eq!(queue.run(&owner('b'), "", Some(&entry('c', 5, false, "ears"))).await, "1");
+    assert_eq!(queue.value().await, owner('c'));
+}
+
 /// It was not told of its lease, or too late, and counts from this question.
 #[tokio::test]
 async fn a_question_extends_the_lease_that_its_owner_has() {
@@ -115,7 +131,7 @@ async fn a_question_extends_the_lease_that_its_owner_has() {
     let a = entry('a', 0, false, "ears");
     queue.run("", "", Some(&a)).await;
     queue.server.command::<u8>(&["PEXPIRE", "k", "1000"]).await;
-    assert_eq!(queue.run("", "", Some(&a)).await, "2");
+    assert_eq!(queue.run("", "", Some(&a)).await, "1");
     assert!(queue.server.command::<i64>(&["PTTL", "k"]).await > 29_000);
 }
 

@@ -63,6 +63,10 @@ impl LockGuard {
         if !leaving.life.has_key() {
             return Ok(());
         }
+        if leaving.queue.as_deref().is_some_and(WaitQueue::awaits_contender) {
+            // After a body without an await the next waiter has not run yet. Named by this release, it need not ask.
+            tokio::task::yield_now().await;
+        }
         let answer = poll_fn(|cx| leaving.poll(cx)).await;
         leaving.outcome = if answer.is_ok() { "released" } else { "release failed" };
         let was_owner = answer.map_err(|error| self.store_failed(error))?;

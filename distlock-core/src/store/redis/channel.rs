@@ -24,7 +24,7 @@ use crate::{error::StoreError, key::Key, seam, sync::Mutex};
 ///
 /// Commands and messages come over one connection, and the server works in order. So a hand-over that is read
 /// after an answer happened after that answer's command was sent.
-pub struct Channel {
+pub(crate) struct Channel {
     /// The pub/sub channel. A connection that replaces this one has another, so that a message cannot come over
     /// the wrong one.
     pub(super) name: Arc<str>,

@@ -1,388 +1,295 @@
-//! The commands of a lease, as functions over a connection.
+//! The commands of a lease that know nothing of wait queues.
 
-use std::{
-    sync::atomic::{AtomicU8, Ordering},
-    time::Duration,
-};
+use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
-use redis::{Cmd, RedisError, RedisResult, Value, cmd};
-use tokio::time::Instant;
+use redis::{Cmd, ToRedisArgs, Value, cmd};
 
 use super::{
-    contended::ContendedKeys,
-    errors::{classify, name_denied, nonsense},
+    errors::nonsense,
     keys::RedisKey,
-    script::{Script, Scripts},
-    send::pinned,
-    send::{Connection, send},
-    send::{busy, found, granted, not_of_another_type, owned},
+    link::{Form, Link, Result, has_written, is_refused, moving},
+    script::{DELETES, Script, Text, millis},
 };
 use crate::{
     error::{StoreError, StoreErrorKind},
     holder::Holder,
-    key::Key,
     store::Acquired,
     token::{FencingToken, OwnerToken, without_mark},
 };
 
-/// Takes the key if it is free.
-///
-/// A key that is held costs a second round trip, which reads the holder. If a refusal is to be expected, both
-/// go in one, at the price of two more commands if the key is free.
-///
-/// With a `fence_lifetime` it draws a fencing token, and the key's counter lasts for that long.
-pub(super) async fn acquire(
-    connection: &mut impl Connection,
-    key: &Key,
-    owner: &OwnerToken,
-    ttl: Duration,
-    fence_lifetime: Option<Duration>,
-    contended: &ContendedKeys,
-    scripts: &Scripts,
-) -> Result<Acquired, StoreError> {
-    // Boxed, like the other rare cases below, so that the future for a free key stays small.
-    if let Some(lifetime) = fence_lifetime {
-        return Ok(pinned(|| acquire_fenced(connection, key, owner, ttl, lifetime, None, scripts)).await?.0);
-    }
-    let found = if contended.expects_refusal(key, Instant::now) {
-        match pinned(|| set_or_look(connection, key, owner, ttl)).await? {
-            Some(found) => found,
-            None => return Ok(Acquired::granted(None)),
+/// How many calls after a refused one expect a refusal, too, whatever their keys are.
+const MORE_REFUSALS: u32 = 8;
+
+/// What an owner asks for.
+#[derive(Clone, Copy)]
+pub(super) struct Wish {
+    pub(super) owner: OwnerToken,
+    pub(super) ttl: Duration,
+    pub(super) fenced: bool,
+}
+
+/// That the work of a key is done: for how long it is, and its result.
+pub(super) type Note = (Duration, String);
+
+impl Link {
+    /// Takes the lock if it is free, or reads its holder.
+    ///
+    /// A key that is held costs a second round trip. If a refusal is to be expected, all goes in one, at the price of
+    /// two more commands if the key is free.
+    pub(super) async fn take(&self, wish: Wish) -> Result<Acquired> {
+        if wish.fenced {
+            return Ok(self.take_fenced(wish, None).await?.0);
         }
-    } else {
-        if set_if_free(connection, key, owner, ttl).await? {
+        let expected = &self.store.seen.refusals_expected;
+        let (value, pttl) = if expected.fetch_update(Relaxed, Relaxed, |count| count.checked_sub(1)).is_ok()
+            || self.was_held()
+        {
+            let [get, pttl] = look_at(self.lock());
+            let mut next = self.send_all([self.set_nx(wish), get, pttl]).await?;
+            if was_set(&self.read(next())?)? {
+                return Ok(Acquired::granted(None));
+            }
+            (self.read(next())?, self.read(next())?)
+        } else if was_set(&self.query(self.set_nx(wish)).await?)? {
             return Ok(Acquired::granted(None));
-        }
-        pinned(|| look(connection, key)).await?
-    };
-    contended.note_refusal(key, Instant::now());
-    let mut text = [0; OwnerToken::MAX_BYTES];
-    Ok(match found {
+        } else {
+            self.look(self.lock()).await?
+        };
+        expected.store(MORE_REFUSALS, Relaxed);
+        self.note_held();
         // NX refuses the owner's own token, too.
-        Some((value, _)) if without_mark(&value).0 == owner.encode_bytes(&mut text) => {
-            Acquired::granted(None)
-        }
-        Some((_, holder)) => Acquired::busy(holder.remaining).held_by(holder),
-        // The lease ended between the two commands.
-        None => Acquired::busy(Some(Duration::ZERO)),
-    })
-}
-
-/// Takes the key if it is free, and answers `None`. Otherwise it answers what [`look`] finds, in the same
-/// round trip.
-async fn set_or_look(
-    connection: &mut impl Connection,
-    key: &Key,
-    owner: &OwnerToken,
-    ttl: Duration,
-) -> Result<Option<Option<(Vec<u8>, Holder)>>, StoreError> {
-    let mut all = redis::Pipeline::with_capacity(3);
-    all.add_command(set_nx(key, owner, ttl));
-    read_holder(&mut all, key).ignore_errors();
-    let (set, value, pttl): (RedisResult<Value>, RedisResult<_>, RedisResult<_>) =
-        all.query_async(connection).await.map_err(classify)?;
-    if was_set(key, set)? {
-        // Whatever the other two commands answer, the key is the owner's.
-        return Ok(None);
+        Ok(if is_of(wish.owner, value.as_deref()) { Acquired::granted(None) } else { self.busy(value, pttl) })
     }
-    let classify_for = |error| classify_for(key, error);
-    Ok(Some(found(key, value.map_err(classify_for)?, pttl.map_err(classify_for)?)))
+
+    /// Takes the lock if it is free; `None` if it is held, be it by the owner itself.
+    pub(super) async fn take_if_free(&self, wish: Wish) -> Result<Option<Acquired>> {
+        let (taken, was_free) = if wish.fenced {
+            self.take_fenced(wish, None).await?
+        } else {
+            (Acquired::granted(None), was_set(&self.query(self.set_nx(wish)).await?)?)
+        };
+        Ok(was_free.then_some(taken))
+    }
+
+    fn set_nx(&self, wish: Wish) -> Cmd {
+        let mut set = Cmd::with_capacity(6, 192);
+        set.arg("SET").arg(self.lock()).arg(Text(wish.owner)).arg("NX").arg("PX").arg(millis(wish.ttl));
+        set
+    }
+
+    /// Takes the lock if it is free, and draws a fencing token: at the `proposal` on a node of a quorum. Returns also
+    /// whether it was free.
+    pub(super) async fn take_fenced(
+        &self,
+        Wish { owner, ttl, .. }: Wish,
+        proposal: Option<FencingToken>,
+    ) -> Result<(Acquired, bool)> {
+        if self.is_moving() {
+            // A token needs a second key, and so waits.
+            return match self.look(self.lock()).await? {
+                (None, _) => Err(moving()),
+                (value, _) if is_of(owner, value.as_deref()) => Err(moving().after_unknown_outcome()),
+                (value, pttl) => Ok((self.busy(value, pttl), false)),
+            };
+        }
+        let args = (Text(owner), millis(ttl), self.counter_lasts(ttl), proposal.map(FencingToken::value));
+        let answer = self.script(Script::AcquireFenced, &self.with_counter(), args).await?;
+        if !matches!(answer, Value::Array(_)) {
+            return Ok((with_token(self.read(answer)?)?, true));
+        }
+        let (value, pttl, counter): (Option<Vec<u8>>, _, _) = self.read(answer)?;
+        Ok((
+            if is_of(owner, value.as_deref()) { with_token(counter)? } else { self.busy(value, pttl) },
+            false,
+        ))
+    }
+
+    fn with_counter(&self) -> [RedisKey<'_>; 2] {
+        [self.lock(), RedisKey::fencing_counter(&self.key)]
+    }
+
+    /// For how many ms the fencing counter of a lease lasts.
+    pub(super) fn counter_lasts(&self, ttl: Duration) -> u64 {
+        millis(self.store.settings.fence_lifetime.max(ttl))
+    }
+
+    /// Raises the key's fencing counter while the owner holds the key.
+    pub(super) async fn raise_fence(self, owner: OwnerToken, fence: FencingToken) -> Result<bool> {
+        let args = (Text(owner), fence.value(), self.counter_lasts(Duration::ZERO));
+        owned(self.script(Script::RaiseFence, &self.with_counter(), args).await)
+    }
+
+    /// Takes the lock for the rest of its ttl if it is free, and raises the counter of a fenced lease.
+    pub(super) async fn take_again(
+        self,
+        owner: OwnerToken,
+        rest: Duration,
+        fence: Option<FencingToken>,
+    ) -> Result<bool> {
+        self.may_grant()?;
+        let args = (Text(owner), millis(rest), fence.map(|fence| (fence.value(), self.counter_lasts(rest))));
+        let keys = [self.lock(), RedisKey::broken_owners(&self.key), RedisKey::fencing_counter(&self.key)];
+        // A lease without a token touches no counter.
+        owned(self.script(Script::TakeAgain, &keys[..2 + usize::from(fence.is_some())], args).await)
+    }
+
+    /// Renews a lease, and waits for the replicas that must have it.
+    ///
+    /// `WAIT` counts up to the last write of its own connection, and blocks that connection. So both go over a
+    /// connection of the pool.
+    pub(super) async fn renew(self, owner: OwnerToken, ttl: Duration, done: Option<Note>) -> Result<bool> {
+        let Some(pool) = &self.connection.pool else { return self.extend(owner, ttl, done).await };
+        Box::pin(pool.with_connection(self.store.settings.response_timeout, |lent| async {
+            let link =
+                Self { connection: self.connection.over(lent), form: Form::Replicated, ..self.clone() };
+            link.extend(owner, ttl, done).await
+        }))
+        .await
+    }
+
+    /// Lets the owner's lease last for the ttl from now: by a script, or by `SET .. IFEQ` where scripts are refused and
+    /// the server has it (Valkey 8.1, Redis 8.4). Notes that its work is done, if it is.
+    async fn extend(&self, owner: OwnerToken, ttl: Duration, done: Option<Note>) -> Result<bool> {
+        let note = done
+            .map(|(lasts, result)| (format!("{}\n{result}", owner.encode(&mut [0; _])), "PX", millis(lasts)));
+        let keys = [self.lock(), RedisKey::broken_owners(&self.key), RedisKey::done(&self.key)];
+        // Only a node of a quorum knows of broken owners.
+        let named = if note.is_some() { 3 } else { 1 + usize::from(self.store.is_quorum_node()) };
+        let by_script =
+            owned(self.script(Script::Renew, &keys[..named], (Text(owner), millis(ttl), &note)).await);
+        if !is_refused(&by_script) {
+            return by_script;
+        }
+        let set = |value: &[u8]| cmd("SET").arg((keys[0], value, "IFEQ", value, "PX", millis(ttl))).take();
+        match self.if_equal(owner, set).await {
+            // The first one names what is missing.
+            by_set if is_refused(&by_set) => by_script,
+            Ok(true) if note.is_some() => self.query(cmd("SET").arg((keys[2], note)).take()).await,
+            by_set => by_set,
+        }
+    }
+
+    /// Ends the lease by the cheapest command that the server has. Returns false if the lock does not have the owner's
+    /// bare value: somebody may wait for it.
+    pub(super) async fn delete(&self, owner: OwnerToken) -> Result<bool> {
+        let abilities = &self.store.gate.abilities;
+        if let Some(name) = abilities.delete() {
+            let deleted = self.query(self.delete_by(name, Text(owner))).await;
+            if !is_refused(&deleted) {
+                return owned(deleted);
+            }
+            abilities.note_deletes(false, false);
+        }
+        owned(self.script(Script::Delete, &[self.lock()], Text(owner)).await)
+    }
+
+    /// The command of this name, which deletes the lock if it has the value.
+    fn delete_by(&self, name: &str, value: impl ToRedisArgs) -> Cmd {
+        let mut delete = Cmd::with_capacity(4, 192);
+        delete.arg(name).arg(self.lock()).arg((name == "DELEX").then_some("IFEQ")).arg(value);
+        delete
+    }
+
+    /// Ends the owner's lease without a look at the wait queue. With a time to `keep` the key, an owner that nobody is
+    /// has it for that long.
+    pub(super) async fn release_alone(self, owner: OwnerToken, keep: Option<Duration>) -> Result<bool> {
+        let args = (Text(owner), keep.map(|keep| (Text(owner.stand_in()), millis(keep))));
+        let by_script = owned(self.script(Script::Release, &[self.lock()], args).await);
+        if !is_refused(&by_script) {
+            return by_script;
+        }
+        if let Some(rest) = keep {
+            // The lease is shortened.
+            return Box::pin(self.extend(owner, rest, None)).await;
+        }
+        for name in DELETES {
+            let deleted = self.if_equal(owner, |value| self.delete_by(name, value)).await;
+            if !is_refused(&deleted) {
+                return deleted.or_else(not_of_another_type);
+            }
+        }
+        // It names what is missing.
+        by_script
+    }
+
+    /// Sends a command that the server does only if the lock has a certain value: the owner, or the owner with the mark
+    /// that somebody may wait.
+    async fn if_equal(&self, owner: OwnerToken, command: impl Fn(&[u8]) -> Cmd) -> Result<bool> {
+        if has_written(&self.query(command(owner.encode_bytes(&mut [0; _]))).await?) {
+            return Ok(true);
+        }
+        match self.look(self.lock()).await? {
+            (Some(value), _) if is_of(owner, Some(&value)) => {
+                Ok(has_written(&self.query(command(&value)).await?))
+            }
+            _ => Ok(false),
+        }
+    }
+
+    /// Reads a value and its PTTL.
+    pub(super) async fn look(&self, name: RedisKey<'_>) -> Result<(Option<Vec<u8>>, i64)> {
+        let mut next = self.send_all(look_at(name)).await?;
+        Ok((self.read(next())?, self.read(next())?))
+    }
+
+    /// A refusal, from the lock's value and its PTTL.
+    pub(super) fn busy(&self, value: Option<Vec<u8>>, pttl: i64) -> Acquired {
+        match value {
+            Some(value) => Acquired::busy(remaining(pttl)).held_by(Holder::stored(self.key.name(), &value)),
+            // The lease has ended between two commands.
+            None => Acquired::busy(Some(Duration::ZERO)),
+        }
+    }
 }
 
-/// Takes the key if it is free, and draws a fencing token with a `fence_lifetime`; `None` if the key is held, be
-/// it by the owner itself.
-pub(super) async fn take_if_free(
-    connection: &mut impl Connection,
-    key: &Key,
-    owner: &OwnerToken,
-    ttl: Duration,
-    fence_lifetime: Option<Duration>,
-    scripts: &Scripts,
-) -> Result<Option<Acquired>, StoreError> {
-    let Some(lifetime) = fence_lifetime else {
-        let is_set = set_if_free(connection, key, owner, ttl).await?;
-        return Ok(is_set.then_some(Acquired::granted(None)));
-    };
-    // Boxed: the acquire of a free key without a token does not carry the size of this future.
-    let (taken, is_new) =
-        pinned(|| acquire_fenced(connection, key, owner, ttl, lifetime, None, scripts)).await?;
-    Ok(is_new.then_some(taken))
+/// The commands that read a value and its PTTL.
+pub(super) fn look_at(name: RedisKey<'_>) -> [Cmd; 2] {
+    ["GET", "PTTL"].map(|command| cmd(command).arg(name).take())
 }
 
-/// Takes the key by `SET NX`. Answers whether it was free.
-pub(super) async fn set_if_free(
-    connection: &mut impl Connection,
-    key: &Key,
-    owner: &OwnerToken,
-    ttl: Duration,
-) -> Result<bool, StoreError> {
-    was_set(key, send(&set_nx(key, owner, ttl), connection).await)
-}
-
-fn set_nx(key: &Key, owner: &OwnerToken, ttl: Duration) -> Cmd {
-    let mut text = [0; OwnerToken::MAX_BYTES];
-    let mut set = Cmd::with_capacity(6, 64 + key.as_str().len());
-    set.arg("SET").arg(RedisKey::lock(key)).arg(owner.encode_bytes(&mut text));
-    set.arg("NX").arg("PX").arg(millis(ttl));
-    set
+/// Whether a lock with this value is the owner's.
+fn is_of(owner: OwnerToken, value: Option<&[u8]>) -> bool {
+    value.is_some_and(|value| without_mark(value).0 == owner.encode_bytes(&mut [0; _]))
 }
 
 /// Whether `SET NX` has found the key free.
-fn was_set(key: &Key, answer: RedisResult<Value>) -> Result<bool, StoreError> {
-    match answer.map_err(|error| classify_for(key, error))? {
+fn was_set(answer: &Value) -> Result<bool> {
+    match answer {
         Value::Okay => Ok(true),
         Value::Nil => Ok(false),
         _ => Err(nonsense("SET answers OK or nil")),
     }
 }
 
-/// Takes the key if it is free, and draws a fencing token, whose counter lasts for `lifetime`. A node of a
-/// quorum draws at the `proposal`. Answers also whether the key was free.
-pub(super) async fn acquire_fenced(
-    connection: &mut impl Connection,
-    key: &Key,
-    owner: &OwnerToken,
-    ttl: Duration,
-    lifetime: Duration,
-    proposal: Option<FencingToken>,
-    scripts: &Scripts,
-) -> Result<(Acquired, bool), StoreError> {
-    let mut text = [0; OwnerToken::MAX_BYTES];
-    let args =
-        (owner.encode(&mut text), millis(ttl), millis(lifetime.max(ttl)), proposal.map(FencingToken::value));
-    let keys = [RedisKey::lock(key), RedisKey::fencing_counter(key)];
-    let answer: Value =
-        scripts.call(Script::AcquireFenced, &keys, args).over(connection).await.map_err(classify)?;
-    if !matches!(answer, Value::Array(_)) {
-        let fence = redis::from_redis_value(answer).map_err(|error| classify(error.into()))?;
-        return Ok((granted(Some(fence), true)?, true));
-    }
-    let refused = redis::from_redis_value::<(i64, Option<i64>, Option<Vec<u8>>)>(answer);
-    match refused.map_err(|error| classify(error.into()))? {
-        (1, fence, _) => Ok((granted(fence, true)?, false)),
-        (0, Some(pttl), holder) => Ok((busy(key, pttl, holder.as_deref()), false)),
-        _ => Err(nonsense("the fenced acquire answers a token, or two numbers and a value")),
-    }
-}
-
-/// Raises the key's fencing counter while the owner holds the key.
-pub(super) async fn raise_fence(
-    connection: &mut impl Connection,
-    key: &Key,
-    owner: &OwnerToken,
-    fence: FencingToken,
-    lifetime: Duration,
-    scripts: &Scripts,
-) -> Result<bool, StoreError> {
-    let mut text = [0; OwnerToken::MAX_BYTES];
-    let args = (owner.encode(&mut text), fence.value(), millis(lifetime));
-    let keys = [RedisKey::lock(key), RedisKey::fencing_counter(key)];
-    owned(scripts.call(Script::RaiseFence, &keys, args).over(connection).await)
-}
-
-/// How a lease is renewed.
-pub(super) struct Renewal {
-    pub(super) ttl: Duration,
-    /// That its work is done: for how long it is, and its result.
-    pub(super) done: Option<(Duration, String)>,
-}
-
-/// Lets the owner's lease last for the ttl from now: by a script, or by `SET .. IFEQ` where scripts are refused and
-/// the server has it (Valkey 8.1, Redis 8.4). Notes that its work is done, if it is.
-pub(super) async fn renew(
-    connection: &mut impl Connection,
-    key: &Key,
-    owner: &OwnerToken,
-    Renewal { ttl, done }: &Renewal,
-    is_node: bool,
-    abilities: &Abilities,
-) -> Result<bool, StoreError> {
-    let mut text = [0; OwnerToken::MAX_BYTES];
-    let ttl = millis(*ttl);
-    let args = (owner.encode(&mut text), ttl, done.as_ref().map(|(lasts, result)| (millis(*lasts), result)));
-    // Only a node of a quorum knows of broken owners.
-    let keys = [RedisKey::lock(key), RedisKey::broken_owners(key), RedisKey::done(key)];
-    let named = if done.is_some() { 3 } else { 1 + usize::from(is_node) };
-    let renewed = owned(abilities.scripts.call(Script::Renew, &keys[..named], args).over(connection).await);
-    match renewed {
-        Err(refusal) if refusal.kind() == StoreErrorKind::Refused => {
-            let lock = RedisKey::lock(key);
-            let by_set = if_equal(connection, key, owner, |value| {
-                cmd("SET").arg(lock).arg(value).arg("IFEQ").arg(value).arg("PX").arg(ttl).take()
-            });
-            match (pinned(|| by_set).await, done) {
-                // The first one names what is missing.
-                (Err(error), _) if error.kind() == StoreErrorKind::Refused => Err(refusal),
-                (Ok(true), Some((lasts, result))) => {
-                    let mut text = [0; OwnerToken::MAX_BYTES];
-                    let note = format!("{}\n{result}", owner.encode(&mut text));
-                    let mut set = cmd("SET");
-                    set.arg(RedisKey::done(key)).arg(note).arg("PX").arg(millis(*lasts));
-                    let noted = pinned(|| send(&set, connection)).await;
-                    noted.map(|_| true).map_err(|error| classify_for(key, error))
-                }
-                (renewed, _) => renewed,
-            }
-        }
-        renewed => renewed,
-    }
-}
-
-/// Sends a command that the server does only if the lock has a certain value: the owner, or the owner with the mark that
-/// somebody may wait.
-async fn if_equal(
-    connection: &mut impl Connection,
-    key: &Key,
-    owner: &OwnerToken,
-    command: impl Fn(&[u8]) -> Cmd,
-) -> Result<bool, StoreError> {
-    let mut text = [0; OwnerToken::MAX_BYTES];
-    let owner = owner.encode_bytes(&mut text);
-    let is_done = |answer| matches!(answer, Value::Okay | Value::Int(1));
-    let answer = send(&command(owner), connection).await.map_err(|error| classify_for(key, error));
-    if is_done(answer?) {
-        return Ok(true);
-    }
-    match look(connection, key).await? {
-        Some((value, _)) if value != owner && without_mark(&value).0 == owner => {
-            Ok(is_done(send(&command(&value), connection).await.map_err(|error| classify_for(key, error))?))
-        }
-        _ => Ok(false),
-    }
-}
-
-/// What a store has learned of its server's scripts and commands.
-#[derive(Default)]
-pub(super) struct Abilities {
-    pub(super) scripts: Scripts,
-    /// The command by which the server deletes a key with a certain value: its place in [`DELETES`], counted from
-    /// 1, or 0 for none. Set by each check, cleared by a refusal.
-    deletes: AtomicU8,
-}
-
-/// The commands that delete a key only if it has a certain value: of Valkey 9, and of Redis 8.4.
-const DELETES: [&str; 2] = ["DELIFEQ", "DELEX"];
-
-impl Abilities {
-    /// Notes whether the server has `DELIFEQ`, and whether it has `DELEX`.
-    pub(super) fn note_deletes(&self, has_delifeq: bool, has_delex: bool) {
-        self.deletes.store(if has_delifeq { 1 } else { 2 * u8::from(has_delex) }, Ordering::Relaxed);
-    }
-
-    /// Ends the lease by the server's own command; `None` if it has none. Answers false if the lock does not have the
-    /// owner's value: somebody may wait for it.
-    pub(super) async fn delete_if_equal(
-        &self,
-        connection: &mut impl Connection,
-        key: &Key,
-        owner: &OwnerToken,
-    ) -> Result<Option<bool>, StoreError> {
-        let place = usize::from(self.deletes.load(Ordering::Relaxed)).checked_sub(1);
-        let Some(name) = place.and_then(|place| DELETES.get(place)) else { return Ok(None) };
-        let mut text = [0; OwnerToken::MAX_BYTES];
-        let delete = delete_by(name, key, owner.encode_bytes(&mut text));
-        match send(&delete, connection).await.map_err(|error| classify_for(key, error)) {
-            Ok(answer) => Ok(Some(answer == Value::Int(1))),
-            Err(error) if error.kind() == StoreErrorKind::WrongType => Ok(Some(false)),
-            Err(error) if error.kind() == StoreErrorKind::Refused => {
-                self.deletes.store(0, Ordering::Relaxed);
-                Ok(None)
-            }
-            Err(error) => Err(error),
-        }
-    }
-}
-
-/// The command of this name, which deletes the lock if it has the value.
-fn delete_by(name: &str, key: &Key, value: &[u8]) -> Cmd {
-    let mut delete = Cmd::with_capacity(4, 64 + key.as_str().len());
-    delete.arg(name).arg(RedisKey::lock(key));
-    if name == "DELEX" {
-        delete.arg("IFEQ");
-    }
-    delete.arg(value).take()
-}
-
-/// Ends the owner's lease without a look at the wait queue. With a time to `keep` the key, an owner that nobody is
-/// has it for that long.
-pub(super) async fn release(
-    connection: &mut impl Connection,
-    key: &Key,
-    owner: &OwnerToken,
-    keep: Option<Duration>,
-    abilities: &Abilities,
-) -> Result<bool, StoreError> {
-    let (mut text, mut other) = ([0; OwnerToken::MAX_BYTES], [0; OwnerToken::MAX_BYTES]);
-    let stand_in = owner.stand_in();
-    let args = (owner.encode(&mut text), keep.map(|keep| (stand_in.encode(&mut other), millis(keep))));
-    let call = abilities.scripts.call(Script::Release, &[RedisKey::lock(key)], args);
-    let refusal = match owned(call.over(connection).await) {
-        Err(refusal) if refusal.kind() == StoreErrorKind::Refused => refusal,
-        released => return released,
+/// A grant, with the fencing token that a script has drawn.
+pub(super) fn with_token(token: Option<u64>) -> Result<Acquired> {
+    let gone = || {
+        StoreError::new(StoreErrorKind::Nonsense, "the key's fencing counter is gone while its lock is held")
     };
-    if let Some(rest) = keep {
-        // The lease is shortened.
-        let shorter = Renewal { ttl: rest, done: None };
-        return pinned(|| renew(connection, key, owner, &shorter, false, abilities)).await;
+    Ok(Acquired::granted(Some(FencingToken::new(token.filter(|token| *token > 0).ok_or_else(gone)?))))
+}
+
+pub(super) const PTTL_NO_KEY: i64 = -2;
+
+/// What is left of a lease, from PTTL's answer, which is -1 for a key without expiry.
+pub(super) fn remaining(pttl: i64) -> Option<Duration> {
+    match pttl {
+        PTTL_NO_KEY => Some(Duration::ZERO),
+        _ => u64::try_from(pttl).ok().map(Duration::from_millis),
     }
-    for name in DELETES {
-        let delete = |value: &[u8]| delete_by(name, key, value);
-        match pinned(|| if_equal(connection, key, owner, delete)).await {
-            Err(error) if error.kind() == StoreErrorKind::Refused => {}
-            released => return released.or_else(not_of_another_type),
-        }
+}
+
+/// Whether the key was the owner's.
+fn owned(answer: Result<i64>) -> Result<bool> {
+    match answer {
+        Ok(0) => Ok(false),
+        Ok(1) => Ok(true),
+        Ok(_) => Err(nonsense("renewals, releases and raises answer 0 or 1")),
+        Err(error) => not_of_another_type(error),
     }
-    // It names what is missing.
-    Err(refusal)
 }
 
-/// Reads the lock's value, and the holder; `None` if the key is free.
-pub(super) async fn look(
-    connection: &mut impl Connection,
-    key: &Key,
-) -> Result<Option<(Vec<u8>, Holder)>, StoreError> {
-    let mut both = redis::Pipeline::with_capacity(2);
-    let both = read_holder(&mut both, key).query_async(connection).await;
-    let (value, pttl) = both.map_err(|error| classify_for(key, error))?;
-    Ok(found(key, value, pttl))
-}
-
-/// Adds the commands whose answers are judged by [`found`].
-pub(super) fn read_holder<'a>(commands: &'a mut redis::Pipeline, key: &Key) -> &'a mut redis::Pipeline {
-    let lock = RedisKey::lock(key);
-    commands.cmd("GET").arg(lock).cmd("PTTL").arg(lock)
-}
-
-/// What an error of a command of one key means.
-pub(super) fn classify_for(key: &Key, error: RedisError) -> StoreError {
-    classify(name_denied(error, RedisKey::lock(key), None))
-}
-
-pub(super) fn micros(duration: Duration) -> u64 {
-    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
-}
-
-pub(super) fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
-/// Takes the lock for the rest of its ttl if it is free, and raises the counter of a fenced lease.
-///
-/// The counter lasts for `lifetime` from then on.
-pub(super) async fn take_again(
-    connection: &mut impl Connection,
-    key: &Key,
-    owner: &OwnerToken,
-    rest_of_ttl: Duration,
-    fence: Option<FencingToken>,
-    lifetime: Duration,
-    scripts: &Scripts,
-) -> Result<bool, StoreError> {
-    let mut text = [0; OwnerToken::MAX_BYTES];
-    let number = fence.map(|fence| fence.value().to_string()).unwrap_or_default();
-    let args = (owner.encode(&mut text), millis(rest_of_ttl), number, millis(lifetime.max(rest_of_ttl)));
-    let keys = [RedisKey::lock(key), RedisKey::broken_owners(key), RedisKey::fencing_counter(key)];
-    // A lease without a token touches no counter.
-    let named = if fence.is_some() { &keys[..] } else { &keys[..2] };
-    owned(scripts.call(Script::TakeAgain, named, args).over(connection).await)
+/// A key that holds another type is not the owner's.
+pub(super) fn not_of_another_type(error: StoreError) -> Result<bool> {
+    if error.kind() == StoreErrorKind::WrongType { Ok(false) } else { Err(error) }
 }

@@ -11,9 +11,9 @@ use redis::aio::ConnectionLike;
 use tokio::time::Instant;
 
 use super::{
-    commands::millis,
     errors::{classify, nonsense},
     keys,
+    script::millis,
 };
 use crate::{
     error::{StoreError, StoreErrorKind},

@@ -1,16 +1,15 @@
-//! Who holds a key, which keys are held, and how a lock is broken.
+//! Who holds a key, which keys are held, whose work is done, and how a lock is broken.
 
 use std::time::Duration;
 
-use redis::{FromRedisValue, Pipeline, RedisError, RedisResult, Value};
+use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
+use redis::cmd;
 
 use super::{
-    commands::{classify_for, millis, read_holder},
-    errors::{classify, nonsense},
+    commands::{PTTL_NO_KEY, look_at, remaining},
     keys::RedisKey,
-    queue::{self, Answer},
-    script::{Script, Scripts},
-    send::{Connection, found, remaining},
+    link::{Link, Result, is_refused},
+    script::{Script, millis},
 };
 use crate::{
     error::{StoreError, StoreErrorKind},
@@ -27,211 +26,128 @@ const BROKEN_FOR: Duration = Duration::from_secs(60);
 /// How many names SCAN looks at before it answers. The server does nothing else meanwhile.
 const NAMES_AT_ONCE: usize = 512;
 
-/// The key's holder, with the number of its waiters if the store `has_queues`. Of a free key, who has done its work.
-pub(super) async fn inspect(
-    connection: &mut impl Connection,
-    key: &Key,
-    has_queues: bool,
-) -> Result<Option<Holder>, StoreError> {
-    let keys = std::slice::from_ref(key);
-    match read(connection, keys, has_queues).await?.pop() {
-        // The work of a quorum's node is never done, and neither is that of a key with permits.
-        Some(Ok(None)) if has_queues && key.permit() == 0 => {
-            Ok(who_has_done(connection, keys, false).await?.pop())
-        }
-        holder => holder.unwrap_or(Ok(None)),
-    }
-}
+/// How many of them are read at a time. A connection of the caller's may be a pool.
+const HOLDERS_AT_ONCE: usize = 64;
 
-/// Who has done the work of these keys. Who may not read that does not see it.
-async fn who_has_done(
-    connection: &mut impl Connection,
-    keys: &[Key],
-    is_list: bool,
-) -> Result<Vec<Holder>, StoreError> {
-    match read_done(connection, keys, is_list).await {
-        Err(error) if error.kind() == StoreErrorKind::Refused => Ok(Vec::new()),
-        done => Ok(done?.into_iter().map(|done| done.holder).collect()),
-    }
-}
-
-/// Reads which of these keys' work is done, in one round trip; for a list without the results, which may be long.
-pub(super) async fn read_done(
-    connection: &mut impl Connection,
-    keys: &[Key],
-    is_list: bool,
-) -> Result<Vec<Done>, StoreError> {
-    if keys.is_empty() {
-        return Ok(Vec::new());
-    }
-    let mut commands = Pipeline::with_capacity(2 * keys.len());
-    for name in keys.iter().map(RedisKey::done) {
-        if is_list {
-            commands.cmd("GETRANGE").arg(name).arg(0).arg(OwnerToken::MAX_BYTES);
-        } else {
-            commands.cmd("GET").arg(name);
-        }
-        commands.cmd("PTTL").arg(name);
-    }
-    let answers: Vec<(Option<Vec<u8>>, i64)> = commands.query_async(connection).await.map_err(classify)?;
-    let noted = |(key, (note, pttl)): (_, (Option<Vec<u8>>, _))| {
-        note.filter(|note| !note.is_empty()).map(|note| (key, note, pttl))
-    };
-    let done = keys.iter().zip(answers).filter_map(noted).map(|(key, note, pttl)| {
-        let mut parts = note.splitn(2, |byte| *byte == b'\n');
-        let holder = Holder::stored(key.name(), parts.next().unwrap_or_default());
-        Done::new(holder, remaining(pttl), String::from_utf8_lossy(parts.next().unwrap_or_default()).into())
-    });
-    Ok(done.collect())
-}
-
-/// Reads the holders of these keys, in one round trip, and in a second one how long their waiters have
-/// waited.
-async fn read(
-    connection: &mut impl Connection,
-    keys: &[Key],
-    has_queues: bool,
-) -> Result<Vec<Result<Option<Holder>, StoreError>>, StoreError> {
-    let per_key = if has_queues { 3 } else { 2 };
-    let mut commands = Pipeline::with_capacity(keys.len() * per_key);
-    // The wait queue of a key with permits is shown with the first one.
-    let has_queue = |key: &Key| has_queues && key.permit() == 0;
-    for key in keys {
-        read_holder(&mut commands, key);
-        if has_queue(key) {
-            commands.cmd("ZCARD").arg(RedisKey::waiters(key));
+impl Link {
+    /// The key's holder. Of a free key, who has done its work.
+    pub(super) async fn inspect(self) -> Result<Option<Holder>> {
+        match self.holder().await? {
+            None if self.has_companions() => who(self.done().await),
+            holder => Ok(holder),
         }
     }
-    let answers: Vec<RedisResult<Value>> =
-        commands.ignore_errors().query_async(connection).await.map_err(classify)?;
-    let mut answers = answers.into_iter();
-    let holders = keys.iter().map(|key| {
-        let (value, pttl) = (answer(key, answers.next()), answer(key, answers.next()));
-        // Where the access rules do not cover the queue, the number is not known.
-        let waiters = if has_queue(key) { answer(key, answers.next()).ok() } else { None };
-        Ok(found(key, value?, pttl?).map(|(_, holder)| holder.with_waiters(waiters)))
-    });
-    let mut holders: Vec<_> = holders.collect();
-    let has_waiters = |holder: &Holder| holder.waiters.is_some_and(|waiters| waiters > 0);
-    let queued = keys.iter().zip(&mut holders).filter_map(|(key, holder)| {
-        let holder = holder.as_mut().ok()?.as_mut()?;
-        has_waiters(holder).then_some((key, holder))
-    });
-    let queued: Vec<_> = queued.collect();
-    if !queued.is_empty() {
-        read_waits(connection, queued).await?;
-    }
-    Ok(holders)
-}
 
-/// Sets how long the first waiter of each of these keys has waited. Where the server does not tell, that is
-/// not known.
-async fn read_waits(
-    connection: &mut impl Connection,
-    queued: Vec<(&Key, &mut Holder)>,
-) -> Result<(), StoreError> {
-    let mut commands = Pipeline::with_capacity(2 * queued.len());
-    for (key, _) in &queued {
-        commands.cmd("TIME");
-        commands.cmd("ZRANGE").arg(RedisKey::waiters(key)).arg(0).arg(0).arg("WITHSCORES");
-    }
-    let answers: Vec<RedisResult<Value>> =
-        commands.ignore_errors().query_async(connection).await.map_err(classify)?;
-    let mut answers = answers.into_iter();
-    for (key, holder) in queued {
-        let now = answer::<(u64, u64)>(key, answers.next());
-        // Its entry, and its time of arrival by the server's clock in microseconds.
-        let first = answer::<Vec<(Vec<u8>, u64)>>(key, answers.next());
-        if let (Ok((seconds, micros)), Ok(first)) = (now, first) {
-            let now = Duration::from_secs(seconds) + Duration::from_micros(micros);
-            let arrival = first.first().map(|(_, arrival)| Duration::from_micros(*arrival));
-            holder.longest_wait = arrival.map(|arrival| now.saturating_sub(arrival));
-        }
-    }
-    Ok(())
-}
-
-/// An answer of a pipeline about a key.
-fn answer<T: FromRedisValue>(key: &Key, answer: Option<RedisResult<Value>>) -> Result<T, StoreError> {
-    let answer = answer.ok_or_else(|| nonsense("a pipeline answers each of its commands"))?;
-    answer.and_then(|answer| Ok(T::from_redis_value(answer)?)).map_err(|error| classify_for(key, error))
-}
-
-/// A list of the holders in a namespace, and how far it has come.
-pub(super) struct Listing {
-    pub(super) namespace: String,
-    pub(super) prefix: String,
-    /// SCAN's cursor; `None` after the last page. Set by each page.
-    cursor: Option<u64>,
-}
-
-impl Listing {
-    pub(super) fn new(namespace: &str, prefix: &str) -> Self {
-        Self { namespace: namespace.to_owned(), prefix: prefix.to_owned(), cursor: Some(0) }
+    /// Whether the lock's wait queue and its note of done work can be read. A key with permits shows them with the first.
+    fn has_companions(&self) -> bool {
+        !self.is_moving() && !self.store.is_quorum_node() && self.key.permit() == 0
     }
 
-    /// Reads the next page; `None` after the last one.
-    pub(super) async fn read_page(
-        &mut self,
-        connection: &mut impl Connection,
-        has_queues: bool,
-    ) -> Result<Option<Vec<Holder>>, StoreError> {
-        let Some(cursor) = self.cursor else { return Ok(None) };
-        let mut scan = redis::cmd("SCAN");
-        scan.arg(cursor).arg("MATCH").arg(RedisKey::pattern(&self.namespace, &self.prefix));
-        scan.arg("COUNT").arg(NAMES_AT_ONCE).arg("TYPE").arg("string");
-        let (next, names): (u64, Vec<Vec<u8>>) = scan.query_async(connection).await.map_err(scan_failed)?;
-        let (mut keys, mut done) = (Vec::new(), Vec::new());
-        for (key, is_done) in names.iter().filter_map(|name| RedisKey::parse(&self.namespace, name)) {
-            if is_done { done.push(key) } else { keys.push(key) }
-        }
-        let mut holders = Vec::with_capacity(keys.len() + done.len());
-        if !keys.is_empty() {
-            for holder in read(connection, &keys, has_queues).await? {
-                match holder {
-                    // Without a namespace, most keys are none of the locks'.
-                    Ok(holder) => {
-                        let is_listed =
-                            |one: &Holder| !self.namespace.is_empty() || one.kind != HolderKind::Foreign;
-                        holders.extend(holder.filter(is_listed));
-                    }
-                    // It was replaced by something else since SCAN has found it.
-                    Err(error) if error.kind() == StoreErrorKind::WrongType => {}
-                    Err(error) => return Err(error),
-                }
+    /// Reads the holder, and in a second round trip how long its first waiter has waited. What the access rules do not
+    /// let be read of the queue is not known.
+    async fn holder(&self) -> Result<Option<Holder>> {
+        let (mut commands, queue) = (Vec::from(look_at(self.lock())), RedisKey::waiters(&self.key));
+        commands.extend(self.has_companions().then(|| cmd("ZCARD").arg(queue).take()));
+        let mut next = self.send_all(commands).await?;
+        let (value, pttl): (Option<Vec<u8>>, _) = (self.read(next())?, self.read(next())?);
+        let Some(value) = value.filter(|_| pttl != PTTL_NO_KEY) else { return Ok(None) };
+        let holder = Holder::stored(self.key.name(), &value).with_permit(self.key.permit());
+        let mut holder =
+            holder.with_remaining(remaining(pttl)).with_waiters(self.read(next()).unwrap_or(None));
+        if holder.waiters > Some(0) {
+            let mut next =
+                self.send_all([cmd("TIME"), cmd("ZRANGE").arg((queue, 0, 0, "WITHSCORES")).take()]).await?;
+            // The score is the time of arrival, by the server's clock in microseconds.
+            if let Ok((seconds, micros)) = self.read::<(u64, u64)>(next())
+                && let Ok([(_, arrival)]) = self.read::<Vec<(Vec<u8>, u64)>>(next()).as_deref()
+            {
+                holder.longest_wait =
+                    Some(Duration::from_micros((seconds * 1_000_000 + micros).saturating_sub(*arrival)));
             }
         }
-        holders.extend(who_has_done(connection, &done, true).await?);
-        self.cursor = Some(next).filter(|next| *next != 0);
-        Ok(Some(holders))
+        Ok(Some(holder))
     }
+
+    /// Reads whether the key's work is done.
+    pub(super) async fn done(self) -> Result<Option<Done>> {
+        let (note, pttl) = self.look(RedisKey::done(&self.key)).await?;
+        Ok(self.noted(&note.unwrap_or_default(), pttl))
+    }
+
+    /// The same without all of the result, which may be long.
+    async fn done_in_short(&self) -> Result<Option<Done>> {
+        let name = RedisKey::done(&self.key);
+        let beginning = cmd("GETRANGE").arg((name, 0, OwnerToken::MAX_BYTES)).take();
+        let mut next = self.send_all([beginning, cmd("PTTL").arg(name).take()]).await?;
+        Ok(self.noted(&self.read::<Vec<u8>>(next())?, self.read(next())?))
+    }
+
+    fn noted(&self, note: &[u8], pttl: i64) -> Option<Done> {
+        let note = String::from_utf8_lossy(note);
+        let (owner, result) = note.split_once('\n').unwrap_or((&note, ""));
+        let holder = Holder::stored(self.key.name(), owner.as_bytes());
+        (!note.is_empty()).then(|| Done::new(holder, remaining(pttl), result.to_owned()))
+    }
+
+    /// Reads a page of the holders whose keys begin as this one, and SCAN's next cursor; `None` after the last page.
+    pub(super) async fn page(
+        self,
+        namespace: String,
+        cursor: Option<u64>,
+    ) -> Result<Option<(Vec<Holder>, Option<u64>)>> {
+        let Some(cursor) = cursor else { return Ok(None) };
+        let pattern = RedisKey::pattern(&self.key);
+        let scan =
+            cmd("SCAN").arg((cursor, "MATCH", pattern, "COUNT", NAMES_AT_ONCE, "TYPE", "string")).take();
+        let (next, names): (u64, Vec<Vec<u8>>) = self.query(scan).await.map_err(scan_failed)?;
+        let found = names.iter().filter_map(|name| RedisKey::parse(&namespace, name));
+        let found =
+            stream::iter(found).map(|(key, is_done)| self.listed(key, is_done)).buffered(HOLDERS_AT_ONCE);
+        let found: Vec<_> = found.try_collect().boxed().await?;
+        // Without a namespace, most keys are none of the locks'.
+        let holders = found
+            .into_iter()
+            .flatten()
+            .filter(|one| !namespace.is_empty() || one.kind != HolderKind::Foreign);
+        Ok(Some((holders.collect(), (next != 0).then_some(next))))
+    }
+
+    async fn listed(&self, key: Key, is_done: bool) -> Result<Option<Holder>> {
+        let link = Self { key, ..self.clone() };
+        match if is_done { who(link.done_in_short().await) } else { link.holder().await } {
+            // It was replaced by something else since SCAN has found it.
+            Err(error) if error.kind() == StoreErrorKind::WrongType => Ok(None),
+            holder => holder,
+        }
+    }
+
+    /// Ends the lease of a holder, whose owner cannot take the key again for some time.
+    pub(super) async fn break_lock(self, holder: HolderId) -> Result<bool> {
+        /// What the script answers if it leaves the lock to the wait queue.
+        const MAY_HAVE_WAITERS: u8 = 2;
+        let id = holder.to_string();
+        if self.key.permits() == 1 {
+            let keys = [self.lock(), RedisKey::broken_owners(&self.key), RedisKey::done(&self.key)];
+            let broken: u8 = self.script(Script::BreakLock, &keys, (&id, millis(BROKEN_FOR))).await?;
+            if broken != MAY_HAVE_WAITERS {
+                return Ok(broken == 1);
+            }
+        }
+        Ok(self.run_queue((id, "")).await?.is_some())
+    }
+}
+
+/// Who has done the work. Who may not read that does not see it.
+fn who(done: Result<Option<Done>>) -> Result<Option<Holder>> {
+    Ok(if is_refused(&done) { None } else { done?.map(|done| done.holder) })
 }
 
 /// What an error of SCAN means, which reads no particular key.
-fn scan_failed(error: RedisError) -> StoreError {
-    let error = classify(error);
+fn scan_failed(error: StoreError) -> StoreError {
     if error.kind() != StoreErrorKind::Refused {
         return error;
     }
     let detail = "the server forbids the command SCAN, by which keys are listed; allow it by `+scan` to users \
                   that may see the names of all keys";
     StoreError::new(StoreErrorKind::Refused, detail).with_source(error)
-}
-
-/// Ends the lease of a holder, whose owner cannot take the key again for some time.
-pub(super) async fn break_lock(
-    connection: &mut impl Connection,
-    key: &Key,
-    holder: HolderId,
-    scripts: &Scripts,
-) -> Result<bool, StoreError> {
-    let keys = [RedisKey::lock(key), RedisKey::broken_owners(key), RedisKey::done(key)];
-    let id = holder.to_string();
-    let call = scripts.call(Script::BreakLock, &keys, (&id, millis(BROKEN_FOR)));
-    let has_permits = key.permits() > 1;
-    match if has_permits { 2 } else { call.over::<u8>(connection).await.map_err(classify)? } {
-        // The first waiter gets the key.
-        2 => Ok(!matches!(queue::end(connection, scripts, key, &id, &[], None).await?, Answer::Nothing)),
-        is_broken => Ok(is_broken == 1),
-    }
 }

@@ -64,11 +64,6 @@ impl<'a> RedisKey<'a> {
         Self { text: key.as_str(), is_plain: key.is_plain(), companion, permit }
     }
 
-    /// The locks of all permits.
-    pub(super) fn permits(key: &'a Key) -> impl Iterator<Item = Self> {
-        (0..narrow(key.permits())).map(|permit| Self::permit(key, permit))
-    }
-
     fn companion(key: &'a Key, companion: Companion) -> Self {
         Self { companion: Some(companion), ..Self::permit(key, 0) }
     }
@@ -93,16 +88,12 @@ impl<'a> RedisKey<'a> {
         Self::companion(key, Companion::Waiters)
     }
 
-    /// The lock, the note, the waiters, the fencing counter and what earlier versions know: the order in which
-    /// `queue.lua` names them.
-    pub(super) fn all(key: &'a Key) -> [Self; 5] {
-        [
-            Self::permit(key, 0),
-            Self::companion(key, Companion::Note),
-            Self::waiters(key),
-            Self::fencing_counter(key),
-            Self::companion(key, Companion::EarlierQueue),
-        ]
+    /// The names that `queue.lua` takes.
+    pub(super) fn of_queue(key: &'a Key) -> Vec<Self> {
+        use Companion::{EarlierQueue, FencingCounter, Note, Waiters};
+        let mut locks = (0..narrow(key.permits())).map(|permit| Self::permit(key, permit));
+        let companions = [Note, Waiters, FencingCounter, EarlierQueue].map(|kind| Self::companion(key, kind));
+        locks.next().into_iter().chain(companions).chain(locks).collect()
     }
 
     /// The key of a name on the server in this namespace, and whether the name says that its work is done; `None` for
@@ -130,12 +121,10 @@ impl<'a> RedisKey<'a> {
         }
     }
 
-    /// The pattern of SCAN for the names of all keys in a namespace that begin with `prefix`, and of their
-    /// companions.
-    pub(super) fn pattern(namespace: &str, prefix: &str) -> Vec<u8> {
-        let first = Key::stored(namespace, prefix);
+    /// The pattern of SCAN for the names of all keys that begin as this one, and of their companions.
+    pub(super) fn pattern(first: &Key) -> Vec<u8> {
         let mut pattern = Vec::with_capacity(first.as_str().len() + 1);
-        for byte in RedisKey::lock(&first).to_vec() {
+        for byte in RedisKey::lock(first).to_vec() {
             if b"*?[]\\^-".contains(&byte) {
                 pattern.push(b'\\');
             }
@@ -279,10 +268,11 @@ fn checksum(mut crc: u16, bytes: &[u8]) -> u16 {
 /// The names of the lock for which the key stands and of its companions, for tests.
 #[must_use]
 pub fn names_on_server(key: &Key) -> [Vec<u8>; 9] {
-    let [_, note, waiters, counter, earlier] = RedisKey::all(key);
-    let (lock, [one, last]) = (RedisKey::lock(key), [1, 63].map(|permit| RedisKey::permit(key, permit)));
+    let queue = RedisKey::of_queue(key);
     let (broken, done) = (RedisKey::broken_owners(key), RedisKey::done(key));
-    [lock, note, waiters, counter, earlier, broken, done, one, last].map(RedisKey::to_vec)
+    let [one, last] = [1, 63].map(|permit| RedisKey::permit(key, permit));
+    [RedisKey::lock(key), queue[1], queue[2], queue[3], queue[4], broken, done, one, last]
+        .map(RedisKey::to_vec)
 }
 
 #[cfg(test)]
@@ -290,7 +280,7 @@ mod tests {
     use super::*;
 
     fn note(key: &Key) -> RedisKey<'_> {
-        RedisKey::all(key)[1]
+        RedisKey::of_queue(key)[1]
     }
 
     fn text(name: RedisKey<'_>) -> String {
@@ -344,7 +334,7 @@ mod tests {
     fn a_permit_has_a_lock_by_which_it_is_found() {
         for name in ["provider", "{shop}:42", "a\u{1f}", "\u{1f}\u{1f}p1", "a\u{1f}p1", "{a}\u{1f}p1"] {
             let key = Key::new("lock", name).unwrap().with_permits(64);
-            let names: Vec<_> = RedisKey::permits(&key).map(RedisKey::to_vec).collect();
+            let names: Vec<_> = (0..64).map(|permit| RedisKey::permit(&key, permit).to_vec()).collect();
             assert_eq!(names[0], RedisKey::lock(&key).to_vec());
             for (permit, name) in names.iter().enumerate() {
                 let (found, is_done) = RedisKey::parse("lock", name).unwrap();

@@ -1,137 +1,318 @@
-//! The wait queue of a key on the server, as one script: an owner asks for the key, or ends its lease, which hands
-//! the key to the first waiter. `lua/queue.lua` says how.
+//! How a key is granted and given up: by one plain command while nobody waits, and otherwise by its wait queue.
+//!
+//! The queue is one script, by which an owner asks for the key, or ends its lease, which hands the key to the first
+//! waiter. `lua/queue.lua` says how. A key is queued or polled: where the server refuses a part of the queue, and while
+//! the key's slot moves, its waiters poll, and its releases name the lock alone.
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
-use redis::{RedisResult, ToRedisArgs, Value};
+use futures_util::future::join;
+use redis::{ToRedisArgs, Value};
+use tokio::time::Instant;
 
 use super::{
-    commands::{micros, millis},
-    errors::{classify, nonsense},
+    channel::Channel,
+    commands::{Wish, not_of_another_type, with_token},
+    errors::{Denial, nonsense},
     keys::RedisKey,
-    script::{Call, Script, Scripts},
-    send::{Connection, busy, granted, not_of_another_type},
+    link::{Inner, LATELY, Link, Result},
+    script::{Script, Text, millis},
+    waiters::Waiters,
 };
-use crate::{clock::Moment, error::StoreError, key::Key, store::Acquired, token::OwnerToken};
+use crate::{
+    clock::Moment,
+    error::StoreErrorKind,
+    events,
+    key::Key,
+    store::{Acquired, Enqueue, NextWaiter},
+    sync::pinned,
+    token::OwnerToken,
+};
 
-/// What the script answers.
-#[derive(Debug)]
-pub(super) enum Answer {
-    /// There was nothing to end.
-    Nothing,
-    /// The owner that asked has the key, by this grant. If none has asked, what was to end has ended.
-    Done(Acquired),
-    /// The owner that asked is in the queue.
-    Waits(Acquired),
-    /// The owner that asked has to poll: another library, or an older version of this one, takes the key, too. Or it
-    /// does not wait.
-    Polls(Acquired),
-    /// Nothing was changed, because the script was given the lock's name alone. Somebody may wait, or the lock is
-    /// another owner's.
-    MayHaveWaiters,
-}
-
-/// An owner that asks.
-pub(super) struct Ask<'a> {
-    pub(super) owner: OwnerToken,
-    pub(super) ttl: Duration,
-    /// How long the key's fencing counter lasts after the grant; `None` if the owner wants no token.
-    pub(super) fence_lifetime: Option<Duration>,
-    /// Since when it has waited.
-    pub(super) since: tokio::time::Instant,
-    /// The channel over which it is told; [`NO_CHANNEL`] if it does not wait.
-    pub(super) channel: &'a str,
-}
+/// After a lease of this age somebody may wait who polls. A caller that asks again at once has to look.
+const LONG: Duration = Duration::from_secs(1);
 
 /// What an owner names in place of a channel if it is not to join the queue.
-pub(super) const NO_CHANNEL: &str = "-";
+const NO_CHANNEL: &str = "-";
 
-impl Ask<'_> {
-    /// The entry of a question for a key that is sent at `sent`.
-    pub(super) fn entry(&self, key: &Key, sent: Moment) -> String {
-        let mut text = [0; OwnerToken::MAX_BYTES];
-        let owner = self.owner.encode(&mut text);
-        let waited = micros(sent.at.saturating_duration_since(self.since));
-        let lasts = self.fence_lifetime.map_or(0, |lifetime| millis(lifetime.max(self.ttl)));
-        format!("{owner} {waited} {} {lasts} {} {}", millis(self.ttl), key.permits(), self.channel)
+/// For how long a newcomer leaves a free key to those that poll for it. Its refusal has this as the rest of a lease.
+const LEFT_TO_OTHERS: Duration = Duration::from_millis(25);
+
+const ANSWERS: &str = "the script of a wait queue answers numbers and a value";
+
+/// What the script says of the owner that has asked.
+#[derive(Clone, Copy)]
+pub(super) enum Standing {
+    /// It has the key.
+    Holds,
+    /// It is in the queue.
+    Waits,
+    /// It is in no queue: another library, or an older version of this one, takes the key, too. Or it does not wait.
+    Polls,
+}
+
+impl Inner {
+    /// Begins to listen for an owner that a release of this process is going to name. Returns false if it would
+    /// not hear of its lease.
+    pub(super) fn register(&self, key: &Key, owner: &OwnerToken) -> bool {
+        let channel = self.connections.channel_now();
+        let channel =
+            channel.filter(|channel| channel.is_subscribed() && self.has_queue(key) && self.names_next(key));
+        channel
+            .map(|channel| self.listeners.waiters.asks(owner, Duration::ZERO, None, &channel.name))
+            .is_some()
+    }
+
+    /// Whether a release may name the next waiter of its process. That one must not begin before replicas have its
+    /// lease, and might have another permit already.
+    fn names_next(&self, key: &Key) -> bool {
+        self.settings.replicas == 0 && key.permits() == 1
+    }
+
+    /// Whether the key's waiters are in a queue on the server, as far as is known. Those of a quorum are in none.
+    fn has_queue(&self, key: &Key) -> bool {
+        !self.is_quorum_node()
+            && self.gate.has_queues()
+            && !self.was_refused(None)
+            && !self.was_refused(Some(key))
+    }
+
+    fn was_refused(&self, key: Option<&Key>) -> bool {
+        self.seen.without_queue.get(&key.cloned(), Instant::now).is_some()
+    }
+
+    fn note_refused(&self, key: Option<&Key>) {
+        let now = Instant::now();
+        self.seen.without_queue.note(&key.cloned(), (), now, now + LATELY);
     }
 }
 
-/// Makes the script's command. It names the lock of each permit if there are several.
-fn call<'a>(scripts: &'a Scripts, key: &'a Key, args: impl ToRedisArgs) -> Call<'a> {
-    let all = RedisKey::all(key);
-    if key.permits() == 1 {
-        return scripts.call(Script::Queue, &all, args);
-    }
-    let all: Vec<_> = all.into_iter().chain(RedisKey::permits(key)).collect();
-    scripts.call(Script::Queue, &all, args)
-}
-
-/// Has an owner ask by this entry, in place of those that it may have in the queue.
-pub(super) async fn ask(
-    connection: &mut impl Connection,
-    scripts: &Scripts,
-    key: &Key,
-    (before, entry): (&[String], &str),
-) -> Result<Answer, StoreError> {
-    read(key, call(scripts, key, ("", entry, before)).over(connection).await)
-}
-
-/// Ends an owner's lease or wait. `left` are the entries that it may have in the queue, and `next` is the entry of a
-/// waiter that asks by this release.
-pub(super) async fn end(
-    connection: &mut impl Connection,
-    scripts: &Scripts,
-    key: &Key,
-    owner: &str,
-    left: &[String],
-    next: Option<&str>,
-) -> Result<Answer, StoreError> {
-    let call = call(scripts, key, (owner, next.unwrap_or_default(), left));
-    read(key, call.over(connection).await).or_else(nothing_of_another_type)
-}
-
-/// Ends the lease of an owner if nobody waits.
-pub(super) async fn end_without_waiters(
-    connection: &mut impl Connection,
-    scripts: &Scripts,
-    key: &Key,
-    owner: &OwnerToken,
-) -> Result<Answer, StoreError> {
-    let mut text = [0; OwnerToken::MAX_BYTES];
-    let call = scripts.call(Script::Queue, &RedisKey::all(key)[..1], owner.encode_bytes(&mut text));
-    read(key, call.over(connection).await).or_else(nothing_of_another_type)
-}
-
-/// A key that holds another type is not the owner's.
-fn nothing_of_another_type(error: StoreError) -> Result<Answer, StoreError> {
-    not_of_another_type(error).map(|_| Answer::Nothing)
-}
-
-fn read(key: &Key, answer: RedisResult<Value>) -> Result<Answer, StoreError> {
-    let answer = answer.map_err(classify)?;
-    match answer {
-        Value::Int(0) => Ok(Answer::Nothing),
-        Value::Int(-1) => Ok(Answer::MayHaveWaiters),
-        Value::Int(1 | 2) => Ok(Answer::Done(Acquired::granted(None))),
-        Value::Array(parts) => match &*parts {
-            [Value::Int(1 | 2), Value::Int(permit)] if key.permits() > 1 => {
-                let permit = usize::try_from(*permit).map_err(|_| no_answer())?;
-                Ok(Answer::Done(Acquired::granted_permit(permit)))
+impl Link {
+    /// Takes the key. If it is held, an owner that `waits` joins its queue.
+    pub(super) async fn acquire(self, wish: Wish, waits: Option<Enqueue>) -> Result<Acquired> {
+        self.may_grant()?;
+        let answer = match waits {
+            None => self.take_any(wish).await?,
+            // A free key costs what it costs on a store without wait queues.
+            Some(enqueue) => {
+                if self.may_be_uncontended()
+                    && !enqueue.contended
+                    && !self.is_moving()
+                    && let Some(granted) = self.take_if_free(wish).await?
+                {
+                    self.waiters().holds(&wish.owner);
+                    granted
+                } else {
+                    // Boxed, like all that is not for a free key, whose future stays small.
+                    pinned(|| self.ask_as_waiter(wish, enqueue.waiting_since)).await?
+                }
             }
-            [Value::Int(1 | 2), Value::Int(token)] => Ok(Answer::Done(granted(Some(*token), true)?)),
-            [Value::Int(kind @ (0 | -1)), Value::Int(pttl), holder @ ..] => {
-                let holder = if let [Value::BulkString(value)] = holder { Some(&**value) } else { None };
-                let busy = busy(key, *pttl, holder);
-                Ok(if *kind == 0 { Answer::Waits(busy) } else { Answer::Polls(busy) })
-            }
-            _ => Err(no_answer()),
-        },
-        _ => Err(no_answer()),
+        };
+        if self.store.settings.replicas == 0 {
+            Ok(answer)
+        } else {
+            Box::pin(self.replicate(wish, answer)).await
+        }
     }
-}
 
-/// The error of an answer that the script does not give.
-pub(super) fn no_answer() -> StoreError {
-    nonsense("the script of a wait queue answers numbers and a value")
+    /// Whether a plain command is worth a try.
+    fn may_be_uncontended(&self) -> bool {
+        self.key.permits() == 1 && !self.was_held()
+    }
+
+    /// Takes the lock, or any of its permits, without a look at the queue.
+    async fn take_any(&self, wish: Wish) -> Result<Acquired> {
+        if self.key.permits() == 1 {
+            return self.take(wish).await;
+        }
+        Ok(pinned(|| self.ask(self.entry(wish, Duration::ZERO, NO_CHANNEL), Vec::new())).await?.1)
+    }
+
+    /// Lets a grant count when the replicas have it, and gives it back otherwise.
+    ///
+    /// The lease is written once more for that: a grant may be older than any connection, as for an acquire that is sent
+    /// again.
+    async fn replicate(mut self, Wish { owner, ttl, .. }: Wish, answer: Acquired) -> Result<Acquired> {
+        let Acquired::Granted { permit, .. } = answer else { return Ok(answer) };
+        self.key = self.key.at_permit(permit);
+        let renewed = self.clone().renew(owner, ttl, None).await;
+        if let Ok(true) = renewed {
+            return Ok(answer);
+        }
+        self.waiters().leaves(&owner);
+        // It has lapsed.
+        let Err(error) = renewed else { return Ok(self.busy(None, 0)) };
+        let is_given_back =
+            error.kind() == StoreErrorKind::NotReplicated && self.release_alone(owner, None).await.is_ok();
+        Err(if is_given_back { error } else { error.after_unknown_outcome() })
+    }
+
+    /// Asks as a waiter: in the queue if the key has one.
+    async fn ask_as_waiter(&self, wish: Wish, since: Instant) -> Result<Acquired> {
+        let store = &self.store;
+        self.note_held();
+        if !store.gate.has_queues() && !store.was_refused(None) {
+            if Box::pin(store.gate.look_for_queues(&mut &*self.connection)).await {
+                events::queues_back();
+            } else {
+                store.note_refused(None);
+            }
+        }
+        if self.has_queue()
+            && let Some(channel) = &self.connection.channel
+            && let Some(answer) = self.unless_refused(self.enqueue(wish, since, channel).await)
+        {
+            return answer;
+        }
+        // The owner is in no queue: its caller polls.
+        self.waiters().leaves(&wish.owner);
+        self.take_any(wish).await
+    }
+
+    async fn enqueue(&self, wish: Wish, since: Instant, channel: &Channel) -> Result<Acquired> {
+        let (owner, sent) = (&wish.owner, Moment::now());
+        let entry = self.entry(wish, sent.at - since, &channel.name);
+        // Before the server can have anything to tell.
+        let before = self.waiters().asks(owner, wish.ttl, Some(entry.clone()), &channel.name);
+        // Both go in one round trip, and the server subscribes the connection first.
+        let (subscribed, answer) =
+            join(channel.subscribe(&mut &*self.connection), self.ask(&entry, before)).await;
+        let (standing, answer) = answer?;
+        match standing {
+            Standing::Holds => {
+                self.waiters().holds(owner);
+                return Ok(answer);
+            }
+            Standing::Waits => self.waiters().note_queued(owner, &entry, sent),
+            Standing::Polls => self.polls(owner),
+        }
+        // Without messages, the owner's entry is passed over.
+        subscribed?;
+        if self.store.seen.is_refusal_reported.swap(false, Relaxed) {
+            events::queues_back();
+        }
+        Ok(answer)
+    }
+
+    /// Ends the owner's lease or wait, which hands the key to the first waiter. `left` are the entries that the owner may
+    /// have in the queue, if it has waited. `next` is a waiter of this process, which asks by this release.
+    pub(super) async fn release(
+        self,
+        owner: OwnerToken,
+        left: Option<Vec<String>>,
+        next: Option<NextWaiter>,
+    ) -> Result<bool> {
+        if owner.age() > LONG {
+            self.note_held();
+        }
+        let next = next.filter(|_| self.store.names_next(&self.key));
+        // Whether the next waiter may have the key is not known during an embargo.
+        if self.has_queue() && self.may_grant().is_ok() {
+            let is_alone = left.is_none() && next.is_none() && self.may_be_uncontended();
+            let mut released = if is_alone { self.delete(owner).await } else { Ok(false) };
+            if let Ok(false) = released {
+                if is_alone {
+                    self.note_held();
+                }
+                released = pinned(|| self.hand_over(owner, left, next)).await;
+            }
+            if let Some(released) = self.unless_refused(released) {
+                return released;
+            }
+        } else if let Some(next) = next {
+            self.waiters().must_ask(&next.owner);
+        }
+        pinned(|| self.release_alone(owner, None)).await
+    }
+
+    async fn hand_over(
+        &self,
+        owner: OwnerToken,
+        left: Option<Vec<String>>,
+        next: Option<NextWaiter>,
+    ) -> Result<bool> {
+        let named = next.zip(self.connection.channel.as_ref()).and_then(|(next, channel)| {
+            let (NextWaiter { owner, ttl, fenced, waiting_since }, sent) = (next, Moment::now());
+            let entry = self.entry(Wish { owner, ttl, fenced }, sent.at - waiting_since, &channel.name);
+            self.waiters().try_name(&owner, ttl, &entry, &channel.name).then_some((owner, entry, sent))
+        });
+        let ended =
+            self.run_queue((Text(owner), named.as_ref().map_or("", |(_, entry, _)| entry), left)).await;
+        if let Some((next, entry, sent)) = &named {
+            match &ended {
+                Ok(Some((Standing::Holds, granted))) => {
+                    self.waiters().tell(|| self.key.clone(), next, granted, Some(*sent))
+                }
+                Ok(Some((Standing::Waits, _))) => self.waiters().note_queued(next, entry, *sent),
+                Ok(Some((Standing::Polls, _))) => self.polls(next),
+                Ok(None) | Err(_) => self.waiters().must_ask(next),
+            }
+        }
+        ended.map(|ended| ended.is_some()).or_else(not_of_another_type)
+    }
+
+    /// The entry of an owner that has waited for so long.
+    fn entry(&self, Wish { owner, ttl, fenced }: Wish, waited: Duration, channel: &str) -> String {
+        let lasts = if fenced { self.counter_lasts(ttl) } else { 0 };
+        let numbers = format!("{} {} {lasts} {}", waited.as_micros(), millis(ttl), self.key.permits());
+        [owner.encode(&mut [0; _]), &numbers, channel].join(" ")
+    }
+
+    /// Has an owner ask by this entry, in place of those that it may have in the queue.
+    async fn ask(&self, entry: impl ToRedisArgs, before: Vec<String>) -> Result<(Standing, Acquired)> {
+        self.run_queue(("", entry, before)).await?.ok_or_else(|| nonsense(ANSWERS))
+    }
+
+    /// Runs the script; `None` if there was nothing to end.
+    pub(super) async fn run_queue(&self, args: impl ToRedisArgs) -> Result<Option<(Standing, Acquired)>> {
+        let answer: Value = self.script(Script::Queue, &RedisKey::of_queue(&self.key), args).await?;
+        let standing = |kind| if kind == 2 { Standing::Waits } else { Standing::Polls };
+        Ok(Some(match *answer.as_sequence().unwrap_or(std::slice::from_ref(&answer)) {
+            [Value::Int(0)] => return Ok(None),
+            [Value::Int(1)] => (Standing::Holds, Acquired::granted(None)),
+            [Value::Int(1), ref permit] if self.key.permits() > 1 => {
+                (Standing::Holds, Acquired::granted_permit(self.read(permit.clone())?))
+            }
+            [Value::Int(1), Value::Int(token)] => (Standing::Holds, with_token(token.try_into().ok())?),
+            [Value::Int(kind @ (2 | 3))] => (standing(kind), Acquired::busy(Some(LEFT_TO_OTHERS))),
+            [Value::Int(kind @ (2 | 3)), Value::Int(pttl), Value::BulkString(ref holder)] => {
+                (standing(kind), self.busy(Some(holder.clone()), pttl))
+            }
+            _ => return Err(nonsense(ANSWERS)),
+        }))
+    }
+
+    fn waiters(&self) -> &Waiters {
+        &self.store.listeners.waiters
+    }
+
+    fn has_queue(&self) -> bool {
+        !self.is_moving() && self.store.has_queue(&self.key)
+    }
+
+    /// Has a waiter poll, because another library takes the key, too.
+    fn polls(&self, owner: &OwnerToken) {
+        self.waiters().polls(owner);
+        if !self.store.seen.is_other_reported.swap(true, Relaxed) {
+            events::queue_of_others(&self.key);
+        }
+    }
+
+    /// The answer; `None` if the server has refused a command of the queue, after which the key is polled for a while.
+    fn unless_refused<T>(&self, answer: Result<T>) -> Option<Result<T>> {
+        let error = match answer {
+            Err(error) if error.kind() == StoreErrorKind::Refused => error,
+            answer => return Some(answer),
+        };
+        if error.denial() == Some(Denial::Key) {
+            self.store.note_refused(Some(&self.key));
+        } else {
+            self.store.note_refused(None);
+            self.waiters().wake(None);
+        }
+        if !self.store.seen.is_refusal_reported.swap(true, Relaxed) {
+            events::queue_refused(&self.key, &error);
+        }
+        None
+    }
 }

@@ -145,7 +145,7 @@ impl Waiters {
     }
 
     /// Called when the owner is in the queue, by the question with this entry, which was sent at `sent`.
-    pub(super) fn is_queued(&self, owner: &OwnerToken, entry: &str, sent: Moment) {
+    pub(super) fn note_queued(&self, owner: &OwnerToken, entry: &str, sent: Moment) {
         self.change(owner, |waiter| {
             waiter.asked = Some(sent);
             let answered = waiter.entries.iter().position(|other| other == entry);
@@ -198,7 +198,7 @@ impl Waiters {
 
     /// Called before a release names an owner by this entry. Answers false if the owner has left meanwhile, or is in
     /// the queue: it is not named then.
-    pub(super) fn is_named(
+    pub(super) fn try_name(
         &self,
         owner: &OwnerToken,
         ttl: Duration,
@@ -348,7 +348,7 @@ mod tests {
         tell(&waiters, &owner);
         assert!(matches!(waiters.hint(owner).await, Hint::MayBeFree), "no question was answered yet");
         let sent = Moment::now();
-        waiters.is_queued(&owner, "entry", sent);
+        waiters.note_queued(&owner, "entry", sent);
         tell(&waiters, &owner);
         let Hint::HandedOver(lease) = waiters.hint(owner).await else { panic!("it was told") };
         assert_eq!((lease.since.at, lease.lasts), (sent.at, TTL));
@@ -360,7 +360,7 @@ mod tests {
     #[tokio::test]
     async fn a_hand_over_over_an_earlier_connection_is_no_lease() {
         let (waiters, owner, _) = waiting();
-        waiters.is_queued(&owner, "entry", Moment::now());
+        waiters.note_queued(&owner, "entry", Moment::now());
         let text = format!("- {} lock:k", owner.encode(&mut [0; OwnerToken::MAX_BYTES]));
         for (channel, is_believed) in [("earlier", false), ("channel", true)] {
             waiters.message(channel, &[Value::Nil, Value::BulkString(text.clone().into_bytes())]);

@@ -102,6 +102,13 @@ impl Variant {
         if self.is_old(owner.caller) || next.is_none() && !lock.is_marked {
             return out.push(state);
         }
+        if let Some(Question { owner, age, .. }) = next.filter(|_| !lock.is_marked && state.note.is_none()) {
+            // The script does so unless the waiter wants a token or has waited for long.
+            let mut passed_on = state;
+            self.give(&mut passed_on, owner, false);
+            self.tell(&mut passed_on, link.hears, Told::granted(owner, age, true));
+            out.push(passed_on);
+        }
         if self.has(Rule::HolderNamesItsEntries) {
             state.queue.retain(|entry| entry.owner != owner);
         }

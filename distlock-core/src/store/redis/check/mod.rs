@@ -16,10 +16,10 @@ use redis::aio::ConnectionLike;
 
 use super::{
     channel::Channel,
-    commands::Abilities,
     embargo::tells_start,
     errors::{NODE_OF_A_CLUSTER, classify, closes_at_once},
     redirect::Redirect,
+    script::Abilities,
 };
 use crate::{
     error::{StoreError, StoreErrorKind},
@@ -92,11 +92,6 @@ impl Gate {
     /// Host and port of the server, for messages.
     pub(super) fn address(&self) -> &str {
         &self.server.address
-    }
-
-    /// The namespace of the keys, or a guess.
-    pub(super) fn namespace(&self) -> &str {
-        self.server.settings.namespace()
     }
 
     /// Whether nothing is left to ask over a connection that was checked.

@@ -9,7 +9,6 @@ use redis::{Cmd, FromRedisValue, Pipeline, Value, aio::ConnectionLike};
 
 use super::{
     super::{
-        client::client_name,
         embargo::field,
         errors::{Denial, classify},
         keys,
@@ -20,6 +19,7 @@ use super::{
 use crate::{
     error::{StoreError, StoreErrorKind},
     store::{ClockDifference, settings::Role},
+    token::Label,
 };
 
 const CHECK_LUA: &str = include_str!("../lua/check.lua");
@@ -164,7 +164,9 @@ impl Question {
             Self::DelEx => &["DELEX", name, "IFEQ", "no owner"],
             Self::SetIfEq => &["SET", name, "no owner", "IFEQ", "no owner", "PX", "1"],
             // Asked for each connection, because a fork changes the label of the process.
-            Self::SetName => &["CLIENT", "SETNAME", client_name(server.settings.label)],
+            Self::SetName => {
+                &["CLIENT", "SETNAME", server.settings.label.unwrap_or_else(Label::of_process).as_str()]
+            }
             Self::Wait => &["WAIT", "0", "0"],
             // Of a lock that nobody holds.
             Self::Release => &["EVAL", Script::Release.code(), "1", name, "no owner"],

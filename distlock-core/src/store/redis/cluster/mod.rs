@@ -11,7 +11,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 mod listing;
 mod routing;
@@ -20,7 +20,10 @@ mod slots;
 mod topology;
 
 use self::servers::Servers;
-use super::{RedisStore, connect::endpoint::Endpoint, embargo::FAILOVER_LASTS, keys::slot_of};
+use super::{
+    commands::Wish, connect::endpoint::Endpoint, keys::slot_of, link::Link, through_a_failover,
+    waiters::Waiters,
+};
 use crate::{
     error::{LockError, StoreError, StoreErrorKind},
     holder::{Holder, HolderId},
@@ -90,121 +93,43 @@ impl ClusterStore {
         failure.filter(|_| !any_answers).map_or(Ok(()), Err)
     }
 
-    /// Sends a command to the server of its key, wherever that is.
-    fn send<T: Send + 'static>(
+    /// Runs an operation at the server of its key, wherever that is.
+    fn run<T: Send + 'static, F: Future<Output = Result<T, StoreError>> + Send>(
         &self,
         key: &Key,
-        command: impl Fn(&RedisStore, &Key) -> StoreFuture<T> + Send + Sync + 'static,
+        operation: impl FnOnce(Link) -> F + Clone + Send + Sync + 'static,
     ) -> StoreFuture<T> {
-        let (servers, key) = (Arc::clone(&self.servers), key.clone());
-        Box::pin(async move { routing::send(&servers, slot_of(&key), |store| command(store, &key)).await })
+        let (servers, slot, key) = (Arc::clone(&self.servers), slot_of(key), key.clone());
+        Box::pin(async move {
+            routing::send(&servers, slot, |store, form| store.inner.run(&key, form, operation.clone())).await
+        })
     }
-}
 
-/// A call that waits waits through a failover, even if that takes longer than its ttl.
-fn borne<T: Send + 'static>(answer: StoreFuture<T>) -> StoreFuture<T> {
-    Box::pin(async move { answer.await.map_err(|error| error.borne_for(FAILOVER_LASTS)) })
+    #[expect(clippy::unused_self, reason = "as that of one server")]
+    fn patiently<T: 'static>(&self, answer: StoreFuture<T>) -> StoreFuture<T> {
+        through_a_failover(answer)
+    }
+
+    fn waiters(&self) -> &Arc<Waiters> {
+        self.servers.waiters()
+    }
 }
 
 impl Store for ClusterStore {
-    fn grants_permits(&self) -> bool {
-        true
-    }
+    operations_on_a_key!();
 
     fn works_on_any_runtime(&self) -> bool {
         true
     }
 
-    fn acquire(&self, key: &Key, owner: &OwnerToken, ttl: Duration, fenced: bool) -> StoreFuture<Acquired> {
-        let owner = *owner;
-        self.send(key, move |store, key| store.acquire(key, &owner, ttl, fenced))
-    }
-
-    fn acquire_proposed(
-        &self,
-        key: &Key,
-        owner: &OwnerToken,
-        ttl: Duration,
-        proposal: FencingToken,
-    ) -> StoreFuture<Acquired> {
-        let owner = *owner;
-        self.send(key, move |store, key| store.acquire_proposed(key, &owner, ttl, proposal))
-    }
-
-    fn raise_fence(&self, key: &Key, owner: &OwnerToken, fence: FencingToken) -> StoreFuture<bool> {
-        let owner = *owner;
-        self.send(key, move |store, key| store.raise_fence(key, &owner, fence))
-    }
-
-    fn take_again(
-        &self,
-        key: &Key,
-        owner: &OwnerToken,
-        rest_of_ttl: Duration,
-        fence: Option<FencingToken>,
-    ) -> StoreFuture<bool> {
-        let owner = *owner;
-        self.send(key, move |store, key| store.take_again(key, &owner, rest_of_ttl, fence))
-    }
-
-    fn renew(&self, key: &Key, owner: &OwnerToken, ttl: Duration) -> StoreFuture<bool> {
-        let owner = *owner;
-        borne(self.send(key, move |store, key| store.renew(key, &owner, ttl)))
-    }
-
-    fn mark_done(
-        &self,
-        key: &Key,
-        owner: &OwnerToken,
-        ttl: Duration,
-        lasts: Duration,
-        result: &str,
-    ) -> StoreFuture<bool> {
-        let (owner, result) = (*owner, result.to_owned());
-        self.send(key, move |store, key| store.mark_done(key, &owner, ttl, lasts, &result))
-    }
-
-    fn done(&self, key: &Key) -> StoreFuture<Option<Done>> {
-        self.send(key, |store, key| store.done(key))
-    }
-
-    fn release(&self, key: &Key, owner: &OwnerToken) -> StoreFuture<bool> {
-        let owner = *owner;
-        self.send(key, move |store, key| store.release(key, &owner))
-    }
-
-    fn keep_taken(&self, key: &Key, owner: &OwnerToken, rest: Duration) -> StoreFuture<bool> {
-        let owner = *owner;
-        self.send(key, move |store, key| store.keep_taken(key, &owner, rest))
-    }
-
-    fn release_and_hand_over(&self, key: &Key, owner: &OwnerToken, next: NextWaiter) -> StoreFuture<bool> {
-        let owner = *owner;
-        self.send(key, move |store, key| store.release_and_hand_over(key, &owner, next.clone()))
-    }
-
     fn register_waiter(&self, key: &Key, owner: &OwnerToken) -> bool {
-        self.servers.slots.store_of(slot_of(key)).is_some_and(|store| store.register_waiter(key, owner))
-    }
-
-    fn acquire_or_enqueue(
-        &self,
-        key: &Key,
-        owner: &OwnerToken,
-        ttl: Duration,
-        fenced: bool,
-        enqueue: Enqueue,
-    ) -> StoreFuture<Acquired> {
-        let owner = *owner;
-        borne(self.send(key, move |store, key| store.acquire_or_enqueue(key, &owner, ttl, fenced, enqueue)))
-    }
-
-    fn is_queued(&self, owner: &OwnerToken) -> bool {
-        self.servers.waiters().waits(owner)
+        let (slots, slot) = (&self.servers.slots, slot_of(key));
+        !slots.is_moving(slot, Instant::now)
+            && slots.node_of(slot).is_some_and(|node| node.store.register_waiter(key, owner))
     }
 
     fn hint(&self, _key: &Key, owner: &OwnerToken) -> HintFuture {
-        self.servers.waiters().hint(*owner)
+        self.waiters().hint(*owner)
     }
 
     fn diagnose(&self) -> DiagnosisFuture {
@@ -221,15 +146,7 @@ impl Store for ClusterStore {
         })
     }
 
-    fn inspect(&self, key: &Key) -> StoreFuture<Option<Holder>> {
-        self.send(key, |store, key| store.inspect(key))
-    }
-
     fn list(&self, namespace: &str, prefix: &str) -> HolderPages {
         listing::list(&self.servers, namespace, prefix)
-    }
-
-    fn break_lock(&self, key: &Key, holder: HolderId) -> StoreFuture<bool> {
-        self.send(key, move |store, key| store.break_lock(key, holder))
     }
 }

@@ -15,7 +15,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    super::{Form, RedisStore, redirect::Redirect},
+    super::{RedisStore, link::Form, redirect::Redirect},
     servers::{Servers, look_for_failover, refresh_soon},
     slots::Node,
 };
@@ -47,27 +47,27 @@ enum Verdict {
 pub(super) async fn send<T>(
     servers: &Arc<Servers>,
     slot: u16,
-    command: impl Fn(&RedisStore) -> StoreFuture<T>,
+    command: impl Fn(&RedisStore, Form) -> StoreFuture<T>,
 ) -> Result<T, StoreError> {
     let mut tries = Tries::new(servers);
     // The server to which the slot is moving, if the key is there already.
     let mut target = None;
     loop {
         let (node, form) = match target.take() {
-            Some(node) => (node, Form::OneKey { asks: true }),
+            Some(node) => (node, Form::Importing),
             None if servers.slots.is_moving(slot, Instant::now) => {
-                (server_of(servers, slot, &mut tries).await?, Form::OneKey { asks: false })
+                (server_of(servers, slot, &mut tries).await?, Form::Migrating)
             }
-            None => (server_of(servers, slot, &mut tries).await?, Form::All),
+            None => (server_of(servers, slot, &mut tries).await?, Form::Plain),
         };
-        let error = match command(&node.store.in_form(form)).await {
+        let error = match command(&node.store, form).await {
             Ok(answer) => return Ok(answer),
             Err(error) => error,
         };
         match judge(servers, slot, &node, error).await {
             Verdict::Again => tries.redirected().await?,
             // Redis 6.2 also says so if it has the lock and lacks a companion.
-            Verdict::AtTarget(_) | Verdict::Moving(_) if form == Form::All => {}
+            Verdict::AtTarget(_) | Verdict::Moving(_) if form == Form::Plain => {}
             Verdict::AtTarget(node) => {
                 tries.redirected().await?;
                 target = Some(node);

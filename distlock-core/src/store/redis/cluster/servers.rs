@@ -81,15 +81,15 @@ impl Servers {
         }
         let host = if host.is_empty() { &answered.place.0 } else { host };
         let place = (host.to_owned(), port);
-        self.slots.find_or_add(&place, || self.make_node(&place, slot))
+        Some(self.slots.find_or_add(&place, || self.make_node(&place, slot)))
     }
 
     /// Only settings can be refused, and those were checked with the cluster.
-    fn make_node(&self, place: &Place, slot: u16) -> Option<Arc<Node>> {
+    fn make_node(&self, place: &Place, slot: u16) -> Arc<Node> {
         let endpoint = self.seeds[0].of_node(place);
         let settings = self.settings.of(Role::ClusterNode { slot });
-        let store = RedisStore::with_waiters(endpoint, settings, Arc::clone(self.waiters())).ok()?;
-        Some(Arc::new(Node { store, place: place.clone() }))
+        let store = RedisStore::with_waiters(endpoint, settings, Arc::clone(self.waiters()));
+        Arc::new(Node { store, place: place.clone() })
     }
 
     /// Asks for the map, unless the answer to another task's question comes first or came just now. A server

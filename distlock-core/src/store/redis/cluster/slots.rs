@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 use super::{
-    super::{super::notes::Notes, Form, RedisStore, connect::endpoint::Place, keys::SLOTS, waiters::Waiters},
+    super::{super::notes::Notes, RedisStore, connect::endpoint::Place, keys::SLOTS, waiters::Waiters},
     topology::Range,
 };
 use crate::sync::Mutex;
@@ -48,8 +48,12 @@ impl State {
         self.nodes.iter().find(|node| node.place == *place).cloned()
     }
 
-    fn find_or_add(&mut self, place: &Place, make: impl FnOnce() -> Option<Arc<Node>>) -> Option<Arc<Node>> {
-        self.find(place).or_else(|| make().inspect(|node| self.nodes.push(Arc::clone(node))))
+    fn find_or_add(&mut self, place: &Place, make: impl FnOnce() -> Arc<Node>) -> Arc<Node> {
+        self.find(place).unwrap_or_else(|| {
+            let node = make();
+            self.nodes.push(Arc::clone(&node));
+            node
+        })
     }
 }
 
@@ -57,13 +61,6 @@ impl SlotMap {
     /// The server that has the slot.
     pub(super) fn node_of(&self, slot: u16) -> Option<Arc<Node>> {
         self.state.lock().of_slot.get(usize::from(slot))?.clone()
-    }
-
-    /// The store of the server that has the slot, for the commands which that does now.
-    pub(super) fn store_of(&self, slot: u16) -> Option<RedisStore> {
-        let is_moving = self.is_moving(slot, Instant::now);
-        let form = if is_moving { Form::OneKey { asks: false } } else { Form::All };
-        self.node_of(slot).map(|node| node.store.in_form(form))
     }
 
     /// The primaries.
@@ -76,15 +73,16 @@ impl SlotMap {
         self.state.lock().servers.clone()
     }
 
-    /// Replaces the map by what a server has said. `make` makes a server that is not known yet, by its place
-    /// and a slot that it has.
-    pub(super) fn replace(&self, ranges: Vec<Range>, make: impl Fn(&Place, u16) -> Option<Arc<Node>>) {
+    /// Replaces the map by what a server has said. `make` makes a server that is not known yet, by its place and a
+    /// slot that it has.
+    pub(super) fn replace(&self, ranges: Vec<Range>, make: impl Fn(&Place, u16) -> Arc<Node>) {
         let mut state = self.state.lock();
         let mut new = State { of_slot: vec![None; usize::from(SLOTS)], ..State::default() };
         for Range { first, last, primary, replicas } in ranges {
-            let node = new.find_or_add(&primary, || state.find(&primary).or_else(|| make(&primary, first)));
+            let node =
+                new.find_or_add(&primary, || state.find(&primary).unwrap_or_else(|| make(&primary, first)));
             for slot in first..=last.min(SLOTS - 1) {
-                new.of_slot[usize::from(slot)].clone_from(&node);
+                new.of_slot[usize::from(slot)] = Some(Arc::clone(&node));
             }
             new.servers.insert(primary);
             new.servers.extend(replicas);
@@ -100,23 +98,19 @@ impl SlotMap {
         }
     }
 
-    /// The primary at a place. One that is not known is made, and kept until the next map: a server that gets
-    /// its first slot is named for each of the slot's keys.
-    pub(super) fn find_or_add(
-        &self,
-        place: &Place,
-        make: impl FnOnce() -> Option<Arc<Node>>,
-    ) -> Option<Arc<Node>> {
+    /// The primary at a place. One that is not known is made, and kept until the next map: a server that gets its
+    /// first slot is named for each of the slot's keys.
+    pub(super) fn find_or_add(&self, place: &Place, make: impl FnOnce() -> Arc<Node>) -> Arc<Node> {
         self.state.lock().find_or_add(place, make)
     }
 
     /// Notes that the server has the slot, which has moved there.
     pub(super) fn learn(&self, slot: u16, node: &Arc<Node>) {
         let mut state = self.state.lock();
-        let node = state.find_or_add(&node.place, || Some(Arc::clone(node)));
+        let node = state.find_or_add(&node.place, || Arc::clone(node));
         self.moving.forget(&slot);
         if let Some(of_slot) = state.of_slot.get_mut(usize::from(slot)) {
-            *of_slot = node;
+            *of_slot = Some(node);
         }
         drop(state);
         self.waiters.wake(None);

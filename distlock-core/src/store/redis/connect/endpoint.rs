@@ -2,9 +2,11 @@
 
 use std::net::SocketAddr;
 
-use redis::{Client, ConnectionAddr, ConnectionInfo, RedisFuture, io::AsyncDNSResolver};
+use redis::{
+    AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, RedisFuture, io::AsyncDNSResolver,
+};
 
-use super::{super::client::config_of, Way};
+use super::Way;
 pub(crate) use crate::store::settings::Login;
 use crate::{error::LockError, store::settings::Settings};
 
@@ -123,7 +125,11 @@ impl Endpoint {
 
     /// How connections to the server are made.
     pub(in super::super) fn way(&self, settings: &Settings) -> Way {
-        let mut config = config_of(settings);
+        let mut config = AsyncConnectionConfig::new()
+            .set_response_timeout(Some(settings.response_timeout))
+            .set_connection_timeout(Some(settings.connect_timeout))
+            // More than a program sends at once: what has to wait for room could be overtaken.
+            .set_pipeline_buffer_size(1 << 20);
         #[cfg(feature = "credentials")]
         if let Some(credentials) = &settings.credentials {
             config = config.set_credentials_provider(credentials.clone());

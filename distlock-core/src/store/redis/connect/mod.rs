@@ -1,103 +1,34 @@
 //! Where connections come from.
 //!
-//! A store asks a [`Connector`] for them, and knows nothing else of how its server is reached. From the
-//! bottom up:
-//! - A [`Way`] makes every connection. [`silence`] knows whether a connection still leads to its server.
-//!   [`pool`] has connections that may be blocked.
-//! - `credentials` are user names and passwords that change.
+//! From the bottom up:
+//! - A [`Way`] makes every connection. `credentials` are user names and passwords that change.
 //! - [`endpoint`] says how a server is reached, and `sentinel` where a service has its primary. [`route`] is
 //!   the way by both.
-//! - [`single`] and [`callers_own`] are the connectors.
+//! - [`pool`] has connections that may be blocked. [`wire`] sends commands over a connection.
+//! - [`single`] has the connections of a store: one for each runtime, or the caller's own.
 
-use std::{net::IpAddr, pin::Pin, sync::Arc, time::Duration};
+use std::{net::IpAddr, time::Duration};
 
 use redis::{
     AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, ErrorKind, ProtocolVersion,
     RedisConnectionInfo, RedisError, RedisResult,
-    aio::{AsyncPushSender, ConnectionLike, MultiplexedConnection},
+    aio::{AsyncPushSender, MultiplexedConnection},
     cmd,
     io::tcp::socket2::TcpKeepalive,
 };
-use tokio::{runtime::Handle, time::Instant};
+use tokio::runtime::Handle;
 
-use self::{pool::Pool, single::OwnConnection};
-use super::{
-    channel::Channel,
-    errors::{Denial, closed, hung_up, is_answer, words_of},
-};
-use crate::{error::StoreError, seam};
+use super::errors::{Denial, closed, hung_up, is_answer, words_of};
+use crate::seam;
 
-pub(super) mod callers_own;
 #[cfg(feature = "credentials")]
 pub(crate) mod credentials;
 pub(super) mod endpoint;
 pub(super) mod pool;
 pub(super) mod route;
 mod sentinel;
-pub(super) mod silence;
 pub(super) mod single;
-
-/// Gives the connections that a store sends its commands over.
-pub trait Connector: Send + Sync + 'static {
-    /// A connection. A clone shares its socket.
-    type Connection: ConnectionLike + Clone + Send + 'static;
-    /// Tells one connection from the one that replaces it.
-    type Origin: Send + Sync + 'static;
-
-    /// Whether the commands of one runtime go over one connection until that connection breaks.
-    const KEEPS_ORDER: bool;
-
-    /// The current runtime's connection.
-    ///
-    /// # Errors
-    /// Only errors that say that nothing was sent.
-    fn connection(&self)
-    -> impl Future<Output = Result<(Self::Connection, Self::Origin), StoreError>> + Send;
-
-    /// What belongs to a connection that this library has made; `None` for the caller's own.
-    fn own<'a>(&self, _origin: &'a Self::Origin) -> Option<&'a OwnConnection> {
-        None
-    }
-
-    /// Waits for the answer to a command over the connection, unless none can come any more.
-    fn answer<T>(
-        &self,
-        origin: &Self::Origin,
-        command: Pin<&mut (impl Future<Output = Result<T, StoreError>> + Send)>,
-    ) -> impl Future<Output = Result<T, StoreError>> + Send {
-        let own = self.own(origin);
-        async move {
-            match own {
-                Some(own) => own.silence.answer(command).await,
-                None => command.await,
-            }
-        }
-    }
-
-    /// The connection's messages; `None` if the server cannot tell it anything.
-    fn channel(&self, origin: &Self::Origin) -> Option<Arc<Channel>> {
-        self.own(origin)?.channel.clone()
-    }
-
-    /// The messages of the current runtime's connection, if it is made.
-    fn channel_now(&self) -> Option<Arc<Channel>> {
-        None
-    }
-
-    /// Why the server must not grant a lease over this connection yet: it may have lost its data.
-    fn grant_embargo(&self, origin: &Self::Origin) -> Option<StoreError> {
-        self.own(origin)?.grants_from?.refusal(Instant::now())
-    }
-
-    /// Connections to the same server for commands that may block; `None` if none are needed.
-    fn pool(&self, origin: &Self::Origin) -> Option<Arc<Pool>> {
-        self.own(origin)?.pool.clone()
-    }
-
-    /// Called for each failure over a connection, which may have to be given up although neither side has
-    /// closed it.
-    fn failed(&self, _origin: &Self::Origin, _error: &StoreError) {}
-}
+pub(super) mod wire;
 
 /// How a connection is made: where it leads, and its settings.
 #[derive(Clone)]

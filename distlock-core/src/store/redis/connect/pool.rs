@@ -11,18 +11,21 @@ use tokio::{
 use super::{
     super::errors::{breaks_connection, classify},
     Way,
-    silence::PROVEN_FOR,
 };
 use crate::{
     error::{StoreError, StoreErrorKind},
     sync::Mutex,
 };
 
+/// For how long an answer shows that a connection works. Nothing forgets a connection sooner, and commands of
+/// a busy program, which come more often, cost no timer.
+pub(super) const PROVEN_FOR: Duration = Duration::from_secs(1);
+
 /// The most connections of one pool. Tasks beyond that wait for their turn.
 const MOST: usize = 16;
 
 /// Connections to the server that one connection for commands leads to. It ends with that one.
-pub struct Pool {
+pub(crate) struct Pool {
     way: Way,
     /// Connections that nobody uses at the moment, and since when. The latest is used first.
     idle: Mutex<Vec<(MultiplexedConnection, Instant)>>,

@@ -1,4 +1,4 @@
-//! One connection per tokio runtime to one server.
+//! The connections of a store: one for each tokio runtime, or the one that the caller gave.
 
 use std::{
     sync::{
@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::FutureExt;
 use redis::{PushInfo, RedisResult, aio::MultiplexedConnection};
 use tokio::{sync::OnceCell, time::timeout};
 
@@ -15,19 +16,62 @@ use super::{
     super::{
         channel::{Channel, Listeners},
         check::Gate,
-        embargo::{GrantsFrom, LastStart},
-        errors::{breaks_connection, hung_up, while_connecting},
+        embargo::LastStart,
+        errors::{hung_up, while_connecting},
     },
-    Connector, Way, is_about_hello,
+    Way, is_about_hello,
     pool::Pool,
     route::Route,
-    sentinel::SwitchListener,
-    silence::Silence,
+    wire::{Connection, Silence, Wire},
 };
 use crate::{
     error::{StoreError, StoreErrorKind},
     runtime::PerRuntime,
 };
+
+/// Where a store's connections come from.
+pub(crate) enum Connections {
+    Own(PerRuntimeConnection),
+    /// Its timeouts, reconnecting and runtime are the caller's business.
+    Callers(Arc<Connection>),
+}
+
+impl Connections {
+    /// The current runtime's connection, which has passed the gate.
+    ///
+    /// What makes and checks one is boxed: callers that find it made do not carry the size of that future.
+    pub(in super::super) async fn get(&self, gate: &Gate) -> Result<Arc<Connection>, StoreError> {
+        match self {
+            Self::Own(own) => {
+                let cell = own.connections.get_or_make(|| Ok(Arc::default()))?;
+                if let Some(made) = cell.get() {
+                    Ok(Arc::clone(made))
+                } else {
+                    Box::pin(own.make(cell, gate)).await
+                }
+            }
+            Self::Callers(connection) => {
+                if !gate.is_open() {
+                    // After a break, the connection may have come back.
+                    let again = || async { Ok((&**connection, None)) };
+                    gate.admit(again).boxed().await.map_err(StoreError::before_sending)?;
+                }
+                Ok(Arc::clone(connection))
+            }
+        }
+    }
+
+    /// The messages of the current runtime's connection, if it is made.
+    pub(crate) fn channel_now(&self) -> Option<Arc<Channel>> {
+        let Self::Own(own) = self else { return None };
+        own.connections.current()?.get()?.channel.clone()
+    }
+}
+
+/// The parameter of [`RedisStore`](crate::RedisStore), which is a part of that type's public name.
+pub trait Connector: Send + Sync + 'static {}
+
+impl Connector for PerRuntimeConnection {}
 
 /// One multiplexed connection per tokio runtime, made on first use and made again after it breaks.
 ///
@@ -36,9 +80,8 @@ use crate::{
 /// of the others.
 pub struct PerRuntimeConnection {
     route: Arc<Route>,
-    connections: Arc<Connections>,
+    connections: Arc<PerRuntime<Cell>>,
     last_start: LastStart,
-    gate: Arc<Gate>,
     /// How connections introduce themselves. Raised when the server, or a proxy before it, turns out to hang
     /// up on more.
     manners: AtomicU8,
@@ -54,57 +97,32 @@ const WITHOUT_MESSAGES: u8 = 2;
 /// How much longer than for one attempt a caller waits: the error of the attempt says more.
 const LATER: Duration = Duration::from_millis(20);
 
-/// A connection that was made, and what belongs to it.
-pub struct OwnConnection {
-    commands: MultiplexedConnection,
-    pub(super) silence: Silence,
-    /// When the server grants leases again; `None` without a delay.
-    pub(super) grants_from: Option<GrantsFrom>,
-    /// Connections to the same server for commands that may block.
-    pub(super) pool: Option<Arc<Pool>>,
-    pub(super) channel: Option<Arc<Channel>>,
-    _follows_sentinels: Option<SwitchListener>,
-}
-
-/// The connections of all runtimes. Each runtime's tasks wait for theirs together.
-type Connections = PerRuntime<Arc<OnceCell<OwnConnection>>>;
-
-/// Replaces a connection of the current runtime, unless that has been done.
-fn give_up(stale: &Arc<OnceCell<OwnConnection>>, connections: &Connections, listeners: &Listeners) {
-    let is_replaced = connections.replace_if(|cell| Arc::ptr_eq(cell, stale), Arc::default);
-    if is_replaced && let Some(channel) = stale.get().and_then(|made| made.channel.as_ref()) {
-        listeners.lost(channel);
-    }
-}
+/// A runtime's connection, once it is made. Its tasks wait for that together.
+type Cell = Arc<OnceCell<Arc<Connection>>>;
 
 impl PerRuntimeConnection {
-    pub(in super::super) fn new(route: Route, gate: Arc<Gate>, listeners: Listeners) -> Self {
+    pub(in super::super) fn new(route: Route, listeners: Listeners) -> Self {
         let (connections, last_start, manners) = Default::default();
-        Self { route: Arc::new(route), connections, last_start, gate, manners, listeners }
+        Self { route: Arc::new(route), connections, last_start, manners, listeners }
     }
 
-    /// What the cell holds. The first caller makes it, and the others wait for that.
+    /// Makes the cell's connection, or waits for the caller that does.
     ///
     /// Each caller waits for as long as an attempt may take. Without that limit a queue of callers, each
     /// trying in vain after the one before, would hold up the last one for the sum of all their attempts.
-    async fn made<'a>(
-        &self,
-        cell: &'a Arc<OnceCell<OwnConnection>>,
-    ) -> Result<&'a OwnConnection, StoreError> {
-        if let Some(made) = cell.get() {
-            return Ok(made);
-        }
+    async fn make(&self, cell: Cell, gate: &Gate) -> Result<Arc<Connection>, StoreError> {
         let patience = self.route.settings.connect_timeout;
-        // Boxed: callers that find the connection made do not carry the size of this future.
-        let making = Box::pin(timeout(patience + LATER, cell.get_or_try_init(|| self.establish(cell))));
-        let made = making.await.unwrap_or_else(|_| {
-            let detail = format!("no connection could be made within {patience:?}");
-            Err(StoreError::new(StoreErrorKind::Unreachable, detail))
-        });
-        made.map_err(StoreError::before_sending)
+        let made = timeout(patience + LATER, cell.get_or_try_init(|| self.establish(&cell, gate))).await;
+        let late = |_| {
+            StoreError::new(
+                StoreErrorKind::Unreachable,
+                format!("no connection could be made within {patience:?}"),
+            )
+        };
+        made.map_err(late)?.cloned().map_err(StoreError::before_sending)
     }
 
-    async fn establish(&self, cell: &Arc<OnceCell<OwnConnection>>) -> Result<OwnConnection, StoreError> {
+    async fn establish(&self, cell: &Cell, gate: &Gate) -> Result<Arc<Connection>, StoreError> {
         let (way, primary) = self.route.way().await?;
         let connect = || async {
             self.connect(&way).await.map_err(|error| {
@@ -113,29 +131,32 @@ impl PerRuntimeConnection {
                 if primary.is_some() { error.at(&format!("its primary {}", way.info.addr())) } else { error }
             })
         };
-        let (mut commands, channel, info) = self.gate.admit(connect).await?;
+        let (mut commands, channel, info) = gate.admit(connect).await?;
         let settings = &self.route.settings;
         let grants_from = self.last_start.embargo(&info, settings, &mut commands).await?;
-        let pool = (settings.replicas > 0).then(|| {
-            let is_polite = self.manners.load(Ordering::Relaxed) == ALL;
-            Arc::new(Pool::new(if is_polite { way.clone() } else { way.clone().without_introduction() }))
-        });
+        let is_polite = self.manners.load(Ordering::Relaxed) == ALL;
+        let pool = (settings.replicas > 0)
+            .then(|| Pool::new(if is_polite { way } else { way.without_introduction() }));
         let (connections, stale) = (Arc::downgrade(&self.connections), Arc::downgrade(cell));
-        let listeners = self.listeners.clone();
-        let follows_sentinels = self.route.on_switch(primary, move || {
-            if let (Some(connections), Some(stale)) = (connections.upgrade(), stale.upgrade()) {
-                give_up(&stale, &connections, &listeners);
+        let (listeners, lost) = (self.listeners.clone(), channel.clone());
+        // If many commands fail with one connection, the first replaces it.
+        let give_up = move || {
+            if let Some(connections) = connections.upgrade()
+                && connections.replace_if(|cell| Arc::as_ptr(cell) == stale.as_ptr(), Arc::default)
+                && let Some(channel) = &lost
+            {
+                listeners.lost(channel);
             }
-        });
-        let silence = Silence::new(Arc::clone(&self.route));
-        Ok(OwnConnection {
-            commands,
-            silence,
+        };
+        Ok(Arc::new(Connection {
+            wire: Wire::Multiplexed(commands),
+            silence: Some(Silence::new(Arc::clone(&self.route))),
             grants_from,
             pool,
             channel,
-            _follows_sentinels: follows_sentinels,
-        })
+            _follows_sentinels: self.route.on_switch(primary, give_up.clone()),
+            give_up: Arc::new(give_up),
+        }))
     }
 
     /// Connects. Some proxies hang up on commands that they do not know, in place of refusing them.
@@ -148,7 +169,7 @@ impl PerRuntimeConnection {
             let (way, channel) = if manners == WITHOUT_MESSAGES {
                 (way, None)
             } else {
-                let channel = Channel::new(self.gate.namespace());
+                let channel = Channel::new(self.route.settings.namespace());
                 (way.telling(self.hears(&channel)), Some(channel))
             };
             match way.connect().await {
@@ -173,44 +194,12 @@ impl PerRuntimeConnection {
             let has_ended = listeners.hear(&channel, &push);
             // The next command makes a new connection.
             if has_ended && let Some(connections) = connections.upgrade() {
-                let is_it = |made: &OwnConnection| {
+                let is_it = |made: &Arc<Connection>| {
                     made.channel.as_ref().is_some_and(|other| Arc::ptr_eq(other, &channel))
                 };
                 connections.replace_if(|cell| cell.get().is_some_and(is_it), Arc::default);
             }
             Ok(())
-        }
-    }
-}
-
-impl Connector for PerRuntimeConnection {
-    type Connection = MultiplexedConnection;
-    type Origin = Arc<OnceCell<OwnConnection>>;
-
-    const KEEPS_ORDER: bool = true;
-
-    async fn connection(&self) -> Result<(Self::Connection, Self::Origin), StoreError> {
-        let cell = self.connections.get_or_make(|| Ok(Arc::default()))?;
-        let commands = self.made(&cell).await?.commands.clone();
-        Ok((commands, cell))
-    }
-
-    fn own<'a>(&self, origin: &'a Self::Origin) -> Option<&'a OwnConnection> {
-        origin.get()
-    }
-
-    fn channel_now(&self) -> Option<Arc<Channel>> {
-        self.channel(&self.connections.current()?)
-    }
-
-    /// Gives the connection up if it is of no use after the error: the next command makes a new one.
-    ///
-    /// That includes a connection over which no answer comes any more (a firewall may have dropped it without
-    /// a word) and one whose server was demoted to a replica. If many commands fail with one connection, the
-    /// first replaces it.
-    fn failed(&self, origin: &Self::Origin, error: &StoreError) {
-        if breaks_connection(error) {
-            give_up(origin, &self.connections, &self.listeners);
         }
     }
 }

@@ -1,25 +1,19 @@
--- Takes the lock if it is free, and draws a fencing token.
+-- Takes the lock if it is free, and draws a fencing token. Follows draw.lua.
 -- KEYS: lock, fencing counter.
--- ARGV: owner token, ttl in ms, ms that the counter lasts, and on a node of a quorum the proposed number.
+-- ARGV: owner, ttl in ms, ms that the counter lasts, and on a node of a quorum the proposed token.
 -- Answers token: the owner has taken the lock.
---         {0, PTTL, value}: another owner holds it, with this value.
---         {1, token, value}: the owner held it before. The token is false if the counter is gone.
---
--- This first part is for a free lock on a single server, before a function is defined. If the counter is
--- below the clock, the token is the clock. One command writes the counter and reads its value before that.
-local stored, is_taken
-if not ARGV[4] then
-  local time = redis.call('TIME') -- fails where it is forbidden, before anything is written
-  is_taken = redis.call('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2])
-  if is_taken then
-    local clock = time[1] .. string.sub('00000' .. time[2], -6)
-    stored = redis.pcall('SET', KEYS[2], clock, 'PX', ARGV[3], 'GET')
-    if not stored or #stored == #clock and stored < clock then
-      return clock
-    elseif type(stored) == 'table' then
-      -- The counter is of another type, or forbidden. A script that fails half-way is not rolled back.
-      redis.call('DEL', KEYS[1])
-      return stored
-    end
-  end
+--         {value, PTTL, counter}: the lock is held. If this was sent twice, it is the owner's, and the counter its token.
+if not redis.call('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2]) then
+  return {redis.call('GET', KEYS[1]), redis.call('PTTL', KEYS[1]), tonumber(redis.call('GET', KEYS[2])) or false}
 end
+-- A proposal replaces the clock within 100 ms of it: all nodes draw one number, and no client's clock pulls a node's
+-- tokens further away from its own.
+local wanted = ARGV[4] or clock
+if ARGV[4] and math.abs(wanted - clock) > 100000 then
+  wanted = string.format('%.0f', math.max(clock - 100000, math.min(clock + 100000, wanted + 0)))
+end
+local token, failure = draw(2, ARGV[3], wanted)
+if failure then
+  redis.call('DEL', KEYS[1]) -- a script that fails half-way is not rolled back
+end
+return token or failure

@@ -6,7 +6,6 @@
 --
 -- Without the note, a quorum would heal this node while other nodes have yet to be told. So it is written even if
 -- the lock is not the owner's here.
-local MOST_BROKEN = 16 * 41
 local done = string.match(redis.call('GET', KEYS[3]) or '', '^[^\n]+')
 local forgotten = done and redis.sha1hex(done) == ARGV[1] and redis.call('DEL', KEYS[3])
 local value = redis.call('GET', KEYS[1]) or ''
@@ -18,7 +17,7 @@ if is_held and not holder then
   redis.call('DEL', KEYS[1])
 end
 if not string.find(broken, ARGV[1], 1, true) then
-  broken = string.sub(ARGV[1] .. ' ' .. broken, 1, MOST_BROKEN)
+  broken = string.sub(ARGV[1] .. ' ' .. broken, 1, 16 * 41) -- the latest 16
 end
 -- It is refused when memory is full. The lease has ended all the same.
 redis.pcall('SET', KEYS[2], broken, 'PX', string.format('%.0f', lasts))

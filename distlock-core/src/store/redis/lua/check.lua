@@ -17,8 +17,7 @@ local answers = {
   redis.pcall('PUBSUB', 'NUMSUB', ARGV[1]),
   redis.pcall('PUBLISH', ARGV[1], ''),
 }
-local errors = {}
 for at, answer in ipairs(answers) do
-  errors[at] = type(answer) == 'table' and answer.err or ''
+  answers[at] = type(answer) == 'table' and answer.err or ''
 end
-return errors
+return answers

@@ -1,21 +1,21 @@
--- Snippet: the server's clock, and the number of a new fencing token, by the formula of `FencingToken::draw`
--- in Rust.
--- KEYS: none.
+-- Snippet: the server's clock, and fencing tokens by the formula of `FencingToken::draw` in Rust.
+--
+-- Numbers stay texts where they can: making one from the other costs nearly as much as a command.
 
--- The server's clock, in us since 1970, as a text. Entries contain this text. A script would need as long as
--- a command to make it from a number.
-local function clock()
-  local time = redis.call('TIME')
-  return time[1] .. string.sub('00000' .. time[2], -6)
-end
+-- In us since 1970. Where TIME is forbidden, the script fails before anything is written.
+local time = redis.call('TIME')
+local clock = time[1] .. string.sub('00000' .. time[2], -6)
 
--- A token above the `stored` counter, which keeps tokens rising when the clock steps back, and at the clock,
--- which keeps them rising when the counter is lost. A quorum's `proposal` replaces the clock within 100 ms of
--- it: all nodes draw one number, and no client's clock pulls a node's tokens further away from its own.
-local function draw(stored, proposal)
-  local wanted = clock() + 0
-  if proposal then
-    wanted = math.max(wanted - 100000, math.min(wanted + 100000, proposal))
+-- Draws a token, and keeps it for so many ms in the counter, which is given by its place among the keys. The token is the
+-- wanted one, which comes from a clock and so rises when the counter is lost. If the counter is not lower, because the clock
+-- has stepped back, the token is one above it. Answers nil and the error if the counter cannot be written.
+local function draw(counter, lasts, token)
+  local stored = redis.pcall('SET', KEYS[counter], token, 'PX', lasts, 'GET')
+  if type(stored) == 'table' then
+    return nil, stored
+  elseif stored and not (#stored == #token and stored < token) then
+    token = string.format('%.0f', math.max((tonumber(stored) or 0) + 1, token + 0))
+    redis.call('SET', KEYS[counter], token, 'PX', lasts)
   end
-  return math.max((tonumber(stored) or 0) + 1, wanted)
+  return token
 end

@@ -1,167 +1,141 @@
 -- Waiting: a release hands the lock to the first waiter, which is the late answer to that waiter's question.
 --
--- Ends an owner's lease or wait, lets an owner ask for the lock, or does both at once.
--- KEYS: lock, note, waiters, fencing counter, and what earlier versions know of their waiters. A release that
---       expects no waiter names the lock alone. If the lock has permits, the lock of each follows.
+-- Ends an owner's lease or wait, lets an owner ask for the lock, or does both at once. Follows pass_on.lua and draw.lua.
+-- KEYS: lock, note, waiters, fencing counter, what earlier versions know of their waiters, and the locks of the permits
+--       from 1 on.
 -- ARGV: the owner that ends, or the SHA-1 of it, or ''; the entry of the owner that asks, or ''; and the entries that
 --       leave the queue: of questions that were not answered it is not known whether they left one.
--- Answers 1 or {1, token}: the asking owner has the lock; or, if none asks, what was to end has ended.
---         2 or {2, token}: the asking owner had the lock already.
---         0: there was nothing to end, and an owner that asks beside it was left alone.
---         -1: nothing was changed, because only the lock was named, and somebody may wait or the lock is another's.
---         {0, PTTL, value}: the asking owner waits for this holder. It asks again after 1.2 s, or when the lease
---                           would lapse, unless it is told before.
---         {-1, PTTL, value}: it has to poll, or its fencing counter is of another type.
---         {1, permit} or {2, permit}: the asking owner has this permit, and not the first one.
+-- Answers 0: there was nothing to end, and an owner that asks beside it was left alone.
+--         1: the asking owner has the lock; or, if none asks, what was to end has ended.
+--         {1, number}: the same, with its fencing token, or its permit if that is not the first one.
+--         {WAITS, PTTL, holder}: it is in the queue. It asks again after 1.2 s, or when the lease would lapse, unless it is
+--                                told before.
+--         {POLLS, PTTL, holder}: it is in no queue.
+--         WAITS or POLLS alone: the same after a release, and if nobody holds the lock.
 --
 -- The lock's value says who holds it and whether somebody may wait: the owner, and then ` +`, with the time in ms for
 -- which the owner had waited if that was a second or more. The queue only says who is next. It may be wrong at any
 -- time, which costs time and nothing else.
---
--- Numbers are written as texts where a command takes them: making a text from a number costs as much as a command.
-local value, ended = redis.call('GET', KEYS[1]), ARGV[1]
-if not KEYS[3] then
-  return value == ended and redis.call('DEL', KEYS[1]) or -1 -- the usual release
-end
--- Each permit has a lock of its own. From here on KEYS[1] is that of the permit which the owner that ends or asks has, or
--- else of a free one, or else of the first.
-local permit = 0
-if KEYS[6] then
-  local owner = ended ~= '' and ended or string.match(ARGV[2], '^%S+ %S+')
-  for at = #KEYS, 6, -1 do
-    KEYS[1] = KEYS[at]
-    local taken = redis.call('GET', KEYS[1])
-    local holder = taken and string.match(taken, '^%S+ %S+')
-    local is_owners = holder and (holder == owner or #owner == 40 and redis.sha1hex(holder) == owner)
-    if is_owners or not taken then
-      value, permit = taken, at - 6
-    end
-    if is_owners then break end
-  end
-  KEYS[1] = KEYS[permit + 6]
-end
--- A label follows the token, which has 36 letters.
-local mark = value and string.find(value, ' +', 38, true)
-local holder = mark and string.sub(value, 1, mark - 1) or value
-
+local WAITS, POLLS = 2, 3
 -- An entry: the owner, which is its token and its label; for how long it had waited when it asked, in us; its
 -- ttl and how long the fencing counter lasts, in ms, or 0 if it wants no token; how many may hold the lock; and
 -- its channel, or - if it does not wait. The queue has the entries by their time of arrival, in us by the server's clock.
 local ENTRY = '^(%S+ %S+) (%d+) (%d+) (%d+) (%d+) (.+)$'
--- How the value begins that this version gives a lock: with a UUID v8.
-local OWNER = '^%x+%-%x+%-8'
 -- While a lock is polled, a newcomer lets the others try first, and one who starves has older versions leave the lock
--- free. In us.
-local NEWCOMER, STARVES = 10000, 1000000
--- A waiter that has not asked for this long hangs, and is passed over, in us. Waiters ask every 1.2 s.
-local SILENCE = 3600000
+-- free. A waiter that is silent for long hangs, and is passed over. In us.
+local NEWCOMER, STARVES, SILENCE = 10000, 1000000, 3600000
 
-local entry, now = ARGV[2] ~= '' and ARGV[2], clock() + 0
--- Another program's lock may have an empty value.
-local is_ended = ended ~= '' and holder and (holder == ended or #ended == 40 and redis.sha1hex(holder) == ended)
-if ARGV[3] or ended ~= '' and not is_ended then
-  local left = redis.pcall('ZREM', KEYS[3], ARGV[3] or '', unpack(ARGV, 4))
-  if ended ~= '' and not is_ended then
-    -- It may be a waiter that gives up. A replica refuses this, whatever it lacks.
-    return type(left) == 'table' and left or (left > 0 and not entry) and 1 or 0
+local ended, now = ARGV[1] ~= '' and ARGV[1], clock + 0
+local asker, waited, ttl, lasts, _, channel = string.match(ARGV[2], ENTRY)
+waited = tonumber(waited)
+
+-- Each permit has a lock of its own. `lock` is the place of the one which the owner that ends or asks has, or else of the
+-- first free one, or else of the first.
+local lock, holder, is_marked, is_owners
+for at = #KEYS, 5, -1 do
+  local place = at > 5 and at or 1
+  local value = place == 1 and value or redis.call('GET', KEYS[place])
+  local mark = value and string.find(value, ' +', 38, true) -- a label follows the token, which has 36 letters
+  local owner = mark and string.sub(value, 1, mark - 1) or value
+  is_owners = owner == (ended or asker) or owner and #ARGV[1] == 40 and redis.sha1hex(owner) == ended
+  if is_owners or not value or holder or not lock then -- a held one does not replace a free one
+    lock, holder, is_marked = place, owner, mark
   end
+  if is_owners then break end
+end
+local permit = lock > 1 and lock - 5
+
+-- A replica refuses ZREM, whatever it lacks, and so does not answer "nothing to end".
+local left = (ARGV[3] or ended and not is_owners) and redis.pcall('ZREM', KEYS[3], '', unpack(ARGV, 3))
+if ended and not is_owners then
+  return type(left) == 'table' and left or (left > 0 and not asker) and 1 or 0 -- 1: a waiter has given up
+elseif ended then
+  holder = false
+elseif is_owners then
+  -- It has not heard of its hand-over, or has asked twice. The question extends the lease.
+  redis.call('PEXPIRE', KEYS[lock], ttl)
+  local number = lasts ~= '0' and (redis.call('GET', KEYS[4]) or draw(4, lasts, clock) or 0) or permit
+  return number and {1, tonumber(number)} or 1
 end
 
--- Gives the lock to an owner that has waited for so many us. Answers 1 or {1, token}, or nothing if its fencing
--- counter is of another type.
-local function give(owner, waited, ttl, lasts, may_have_waiters)
-  local stored = lasts ~= '0' and redis.pcall('GET', KEYS[4])
-  if type(stored) == 'table' then return end
-  local token = lasts ~= '0' and draw(stored)
-  local suffix = waited >= 1000000 and string.format(' +%.0f', waited / 1000) or may_have_waiters and ' +' or ''
-  redis.call('SET', KEYS[1], owner .. suffix, 'PX', ttl)
-  if token then
-    redis.call('SET', KEYS[4], token, 'PX', lasts)
+-- Gives the lock to an owner that has waited for so many us. Answers its token, and the error of its counter.
+local function give(owner, its_wait, its_ttl, its_lasts, may_have_waiters)
+  local token, failure
+  if its_lasts ~= '0' then
+    token, failure = draw(4, its_lasts, clock)
   end
-  return token and {1, token} or permit > 0 and {1, permit} or 1
+  if not failure then
+    local mark = its_wait >= 1000000 and string.format(' +%.0f', its_wait / 1000) or may_have_waiters and ' +' or ''
+    redis.call('SET', KEYS[lock], owner .. mark, 'PX', its_ttl)
+  end
+  return token, failure
 end
 
-local owner, waited, ttl, lasts, _, hears = string.match(entry or '', ENTRY)
-if entry then
-  if holder == owner then
-    -- It has not heard of its hand-over, or has asked twice. The question extends the lease.
-    local token = lasts ~= '0' and redis.call('GET', KEYS[4])
-    if lasts ~= '0' and not token then
-      token = draw(false)
-      redis.call('SET', KEYS[4], token, 'PX', lasts)
-    end
-    redis.call('PEXPIRE', KEYS[1], ttl)
-    return token and {2, tonumber(token)} or permit > 0 and {2, permit} or 2
-  elseif hears == '-' then
-    return holder and {-1, redis.call('PTTL', KEYS[1]), holder} or give(owner, waited + 0, ttl, lasts)
+-- A lock is queued, or polled while there is a note.
+local would_wait = asker and channel ~= '-'
+local note = would_wait and redis.pcall('GET', KEYS[2])
+if would_wait and holder and not string.find(holder, '^%x+%-%x+%-8') then
+  -- The holder is no UUID v8: an older version of this library, or another one, takes the lock, too, and is not in the
+  -- queue. The note is what older versions write for their own queue. What they keep must not outlast it.
+  local polled = math.max(5000, redis.call('PTTL', KEYS[2]), redis.call('PTTL', KEYS[5]))
+  if waited >= STARVES then
+    -- They leave one release in eight free beside other libraries. `foreign` says when they saw one, how many
+    -- releases there were since, and until when that one left the lock free, in us: the next one is the eighth.
+    -- Where the access rules forbid it, the lock is taken by chance.
+    redis.pcall('HSET', KEYS[5], 'foreign', string.format('%.0f 7 %.0f', now, now - 2000000))
+    redis.pcall('PEXPIRE', KEYS[5], polled)
   end
-  local note = redis.pcall('GET', KEYS[2])
-  if holder and not string.find(holder, OWNER) then
-    -- An older version of this library, or another one, takes the lock, too, and is not in the queue. The note is
-    -- what older versions write for their own queue, which nobody joins here. What they keep must not outlast it.
-    note = '4'
-    local polled = math.max(5000, redis.call('PTTL', KEYS[2]), redis.call('PTTL', KEYS[5]))
-    if waited + 0 >= STARVES then
-      -- They leave one release in eight free beside other libraries. `foreign` says when they saw one, how many
-      -- releases there were since, and until when that one left the lock free, in us: the next one is the eighth.
-      -- Where the access rules forbid it, the lock is taken by chance.
-      redis.pcall('HSET', KEYS[5], 'foreign', string.format('%.0f 7 %.0f', now, now - 2000000))
-      redis.pcall('PEXPIRE', KEYS[5], polled)
-    end
-    redis.call('SET', KEYS[2], note, 'PX', polled)
-  end
-  if note and is_ended then
-    redis.call('DEL', KEYS[1])
-    return {-1, -2}
-  elseif note and holder then
-    return {-1, redis.call('PTTL', KEYS[1]), holder}
-  elseif note and waited + 0 < NEWCOMER then
-    return {-1, -1} -- not -2, after which it would ask at once
-  elseif not holder and (note or redis.pcall('ZCARD', KEYS[3]) == 0) then
-    return give(owner, waited + 0, ttl, lasts) or {-1, -2}
-  end
-  local came = string.format('%.0f', now - waited)
-  if is_ended then
-    redis.pcall('ZADD', KEYS[3], came, entry) -- a release goes on
-  else
-    redis.call('ZADD', KEYS[3], came, entry)
-  end
-  redis.call('PEXPIRE', KEYS[3], '10000')
-  if holder and not is_ended then
-    if not mark then
-      redis.call('SET', KEYS[1], holder .. ' +', 'KEEPTTL')
-    end
-    return {0, redis.call('PTTL', KEYS[1]), holder}
-  end
+  note = redis.call('SET', KEYS[2], '4', 'PX', polled)
 end
+local has_queue = not note and channel ~= '-'
 
--- The first waiter that listens and has asked lately gets the lock. Those before it leave the queue, unless so many may
--- not hold the lock for them.
-local at = '0'
-while true do
-  local first, came = unpack(redis.pcall('ZRANGE', KEYS[3], at, at, 'WITHSCORES'))
-  local next, its_wait, its_ttl, its_lasts, its_permits, channel = string.match(first or '', ENTRY)
-  local is_passed = permit > 0 and next and its_permits + 0 <= permit
-  -- ZREM comes before SET, which is refused when memory is full unless something was deleted. If the access rules
-  -- forbid to look at the queue, the owner that asks gets the lock.
-  if is_passed then
+-- A free lock goes to the first waiter that listens and has asked lately, unless the owner that asks came before. Those in
+-- front of it leave the queue, unless they do not know of this permit.
+local was_free, at, first, came = not holder, '0'
+while has_queue and not holder do
+  first, came = unpack(redis.pcall('ZRANGE', KEYS[3], at, at, 'WITHSCORES'))
+  local its_wait = first and now - came
+  if not first or asker and waited > its_wait then break end
+  local waiter, when_it_asked, its_ttl, its_lasts, its_permits, its_channel = string.match(first, ENTRY)
+  if permit and its_permits + 0 <= permit then
     at = at + 1
-  elseif not first or redis.pcall('ZREM', KEYS[3], first) ~= 1 then
-    redis.call('DEL', KEYS[1])
-    return entry and (give(owner, waited + 0, ttl, lasts, true) or {-1, -2}) or 1
-  end
+  elseif redis.pcall('ZREM', KEYS[3], first) ~= 1 then
+    break -- the access rules forbid it
   -- PUBLISH would also count clients that listen to a pattern.
-  local heard = not is_passed and first ~= entry and math.abs(now - came - its_wait) < SILENCE
-    and redis.pcall('PUBSUB', 'NUMSUB', channel)
-  if first == entry or heard and not heard.err and heard[2] > 0 then
-    local given = give(next, now - came, its_ttl, its_lasts, true)
-    if given and first == entry then
-      return given
-    elseif given then
-      local token = its_lasts ~= '0' and string.format('%.0f', given[2]) or '-'
-      redis.pcall('PUBLISH', channel, token .. ' ' .. next .. ' ' .. KEYS[1])
-      -- Another permit may be free, too: its owner asks again at once.
-      return entry and {0, KEYS[6] and 0 or tonumber(its_ttl), next} or 1
+  elseif math.abs(its_wait - when_it_asked) < SILENCE and (redis.pcall('PUBSUB', 'NUMSUB', its_channel)[2] or 0) > 0 then
+    local token, failure = give(waiter, its_wait, its_ttl, its_lasts, true)
+    if not failure then
+      redis.pcall('PUBLISH', its_channel, (token or '-') .. ' ' .. waiter .. ' ' .. KEYS[lock])
+      holder, is_marked = waiter, true
     end
   end
 end
+
+-- A release deletes before it writes, here or by ZREM above: when memory is full, a script may write only after that.
+if ended and not holder then
+  redis.call('DEL', KEYS[lock])
+end
+if not asker then
+  return 1
+elseif not holder and note and (ended or waited < NEWCOMER) then
+  return POLLS
+elseif not holder then
+  local token, failure = give(asker, waited, ttl, lasts, first)
+  local number = token or permit
+  return failure and (ended and POLLS or failure) or number and {1, number + 0} or 1
+elseif not has_queue then
+  return {POLLS, redis.call('PTTL', KEYS[lock]), holder}
+end
+
+came = string.format('%.0f', now - waited)
+if not ended then
+  redis.call('ZADD', KEYS[3], came, ARGV[2])
+elseif redis.pcall('ZADD', KEYS[3], came, ARGV[2]) ~= 1 then
+  return POLLS -- the release has succeeded all the same
+end
+redis.call('PEXPIRE', KEYS[3], '10000')
+if not is_marked then
+  redis.call('SET', KEYS[lock], holder .. ' +', 'KEEPTTL')
+end
+-- If one permit had lapsed, another one may be free, too: the owner asks again at once.
+return ended and WAITS or {WAITS, was_free and KEYS[6] and 0 or redis.call('PTTL', KEYS[lock]), holder}

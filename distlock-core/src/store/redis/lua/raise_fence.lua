@@ -1,12 +1,10 @@
--- Raises the fencing counter, if the owner holds the lock and the counter is not higher.
+-- Raises the fencing counter, if the owner holds the lock and the counter is not higher. Follows owner.lua.
 -- KEYS: lock, fencing counter.
 -- ARGV: owner token, the number to raise the counter to, ms that the counter lasts at the least.
 -- Answers 1, or 0 if nothing was changed.
 --
 -- A later holder draws a token above every number that the counter was raised to: no two have one token.
-local holder = redis.call('GET', KEYS[1]) or ''
-local stored = redis.call('GET', KEYS[2])
-if string.find(holder .. ' +', ARGV[1] .. ' +', 1, true) ~= 1 or (tonumber(stored) or 0) > tonumber(ARGV[2]) then
+if not is_owners or (tonumber(redis.call('GET', KEYS[2])) or 0) > tonumber(ARGV[2]) then
   return 0
 end
 local lasts = math.max(tonumber(ARGV[3]), redis.call('PTTL', KEYS[1]), redis.call('PTTL', KEYS[2]))

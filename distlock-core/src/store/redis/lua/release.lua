@@ -1,11 +1,11 @@
 -- Ends the owner's lease without a look at the queue, or has an owner that nobody is keep the lock for a while.
+-- Follows owner.lua.
 -- KEYS: lock.
 -- ARGV: owner; and to keep the lock, the other owner and for how many ms.
 -- Answers 1, or 0 if the lock is not the owner's (in not_the_owners.lua).
 --
 -- The other owner takes the lock over, because a late renewal or question would make the first one's lease longer.
-local value = redis.call('GET', KEYS[1]) or ''
-if string.find(value .. ' +', ARGV[1] .. ' +', 1, true) == 1 then
+if is_owners then
   redis.call('DEL', KEYS[1]) -- also lets SET write when memory is full
   if ARGV[2] then
     redis.call('SET', KEYS[1], ARGV[2], 'PX', ARGV[3])

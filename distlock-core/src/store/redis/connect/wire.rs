@@ -1,0 +1,196 @@
+//! A connection of any kind, and how commands are sent over it.
+//!
+//! Load balancers, firewalls and proxies forget a connection over which nothing was sent for some time, and
+//! tell neither side. Probes of the system prevent that up to the next proxy, which answers them itself. So
+//! the first command after a silence is not only waited for: if its answer is late, the server is asked over
+//! a new connection. If it answers there first, the old connection is given up, and the caller sends its
+//! command again. A server that is merely slow answers the older question first.
+
+use std::{
+    any::Any,
+    future::{pending, poll_fn},
+    mem::take,
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+};
+
+use futures_util::FutureExt;
+use redis::{
+    Cmd, Pipeline, RedisFuture, RedisResult, Value,
+    aio::{ConnectionLike, MultiplexedConnection},
+    cmd,
+};
+use tokio::{
+    sync::OnceCell,
+    time::{Instant, sleep},
+};
+
+use super::{
+    super::{
+        channel::Channel,
+        embargo::GrantsFrom,
+        errors::{classify, closed, closed_before, hung_up, is_answer},
+        script::millis,
+    },
+    pool::{PROVEN_FOR, Pool},
+    route::Route,
+    sentinel::SwitchListener,
+};
+use crate::error::StoreError;
+
+/// A connection, and what belongs to it.
+pub(crate) struct Connection {
+    pub(super) wire: Wire,
+    pub(super) silence: Option<Silence>,
+    /// When the server grants leases again; `None` without a delay.
+    pub(in super::super) grants_from: Option<GrantsFrom>,
+    /// Connections to the same server for commands that wait for replicas.
+    pub(crate) pool: Option<Pool>,
+    /// `None` if the server cannot tell the connection anything.
+    pub(crate) channel: Option<Arc<Channel>>,
+    /// Has the next operation of the current runtime make a new connection.
+    pub(crate) give_up: Arc<dyn Fn() + Send + Sync>,
+    pub(super) _follows_sentinels: Option<SwitchListener>,
+}
+
+pub(super) enum Wire {
+    /// Its futures need no allocation, and it shows whether a command was sent.
+    Multiplexed(MultiplexedConnection),
+    /// Clones another kind of connection of the caller's.
+    Other(Box<dyn Fn() -> Box<dyn ConnectionLike + Send> + Send + Sync>),
+}
+
+impl Connection {
+    /// A connection of the caller's, or of a pool.
+    pub(crate) fn lent(connection: impl ConnectionLike + Clone + Send + Sync + 'static) -> Self {
+        let wire = match <dyn Any>::downcast_ref(&connection).cloned() {
+            Some(multiplexed) => Wire::Multiplexed(multiplexed),
+            None => Wire::Other(Box::new(move || Box::new(connection.clone()))),
+        };
+        Self {
+            wire,
+            silence: None,
+            grants_from: None,
+            pool: None,
+            channel: None,
+            give_up: Arc::new(|| {}),
+            _follows_sentinels: None,
+        }
+    }
+
+    /// A connection of this one's pool. If it breaks, this one is given up.
+    pub(crate) fn over(&self, pooled: MultiplexedConnection) -> Arc<Self> {
+        Arc::new(Self { give_up: Arc::clone(&self.give_up), ..Self::lent(pooled) })
+    }
+
+    /// Sends a command. An error that the server answers is a value.
+    pub(crate) async fn send(&self, command: &Cmd) -> RedisResult<Value> {
+        match &self.wire {
+            Wire::Multiplexed(wire) => self.answer(pin!(wire.clone().send_packed_command(command))).await,
+            // A connection to a cluster makes errors of them.
+            Wire::Other(clone) => clone().req_packed_command(command).await.or_else(|error| {
+                match error.clone().into_server_errors().as_deref() {
+                    Some([(_, answer)]) => Ok(Value::ServerError(answer.clone())),
+                    _ => Err(error),
+                }
+            }),
+        }
+    }
+
+    /// Sends commands in one round trip, with no other between them.
+    pub(crate) async fn send_all(&self, all: &Pipeline) -> RedisResult<Vec<Value>> {
+        match &self.wire {
+            Wire::Multiplexed(wire) => self.answer(wire.clone().req_packed_commands(all, 0, all.len())).await,
+            Wire::Other(clone) => clone().req_packed_commands(all, 0, all.len()).await,
+        }
+    }
+
+    /// Sends something over a multiplexed connection, and waits for its answer.
+    ///
+    /// # Errors
+    /// Also that the connection is closed, if the server answers over another connection only. The command may
+    /// have been executed.
+    async fn answer<T>(&self, mut command: impl Future<Output = RedisResult<T>> + Unpin) -> RedisResult<T> {
+        // A command that is sent is not answered within the poll that sends it. So the connection was closed before, as
+        // servers do with idle ones.
+        let mut is_first_poll = true;
+        let command = poll_fn(|cx| {
+            let is_unsent = take(&mut is_first_poll);
+            command
+                .poll_unpin(cx)
+                .map_err(|error| if is_unsent && hung_up(&error) { closed_before() } else { error })
+        });
+        let Some(silence) = &self.silence else { return command.await };
+        let sent = millis(silence.made.elapsed());
+        let answer = if sent < silence.heard.load(Relaxed) + millis(PROVEN_FOR) {
+            command.await
+        } else {
+            tokio::select! {
+                biased;
+                answer = command => answer,
+                () = Box::pin(silence.forgotten()) => {
+                    Err(closed("no answer comes over it, and the server answers over a new one"))
+                }
+            }
+        };
+        answer.inspect(|_| silence.heard.store(sent, Relaxed))
+    }
+}
+
+/// For the checks, which also run before there is a [`Connection`]. They send no transactions.
+impl ConnectionLike for &Connection {
+    fn req_packed_command<'a>(&'a mut self, command: &'a Cmd) -> RedisFuture<'a, Value> {
+        self.send(command).boxed()
+    }
+
+    fn req_packed_commands<'a>(
+        &'a mut self,
+        all: &'a Pipeline,
+        _: usize,
+        _: usize,
+    ) -> RedisFuture<'a, Vec<Value>> {
+        self.send_all(all).boxed()
+    }
+
+    fn get_db(&self) -> i64 {
+        0
+    }
+}
+
+/// Since when a connection is silent.
+pub(super) struct Silence {
+    route: Arc<Route>,
+    made: Instant,
+    /// When the latest command was sent that was answered, in ms after `made`.
+    heard: AtomicU64,
+    /// Set when the server has answered over another connection first. Those that wait for answers ask it together.
+    is_forgotten: OnceCell<()>,
+}
+
+impl Silence {
+    /// For a connection that was made just now.
+    pub(super) fn new(route: Arc<Route>) -> Self {
+        Self { route, made: Instant::now(), heard: 0.into(), is_forgotten: OnceCell::new() }
+    }
+
+    /// Ends when the server has answered over a new connection, which is begun after a quarter of the
+    /// response timeout: the rest of it is left for that.
+    async fn forgotten(&self) {
+        sleep(self.route.settings.response_timeout / 4).await;
+        if self.is_forgotten.get_or_try_init(|| self.ask_elsewhere()).await.is_err() {
+            pending::<()>().await;
+        }
+    }
+
+    async fn ask_elsewhere(&self) -> Result<(), StoreError> {
+        let (way, _) = self.route.way().await?;
+        let mut connection = way.without_introduction().connect().await.map_err(classify)?;
+        match cmd("PING").exec_async(&mut connection).await {
+            Err(error) if !is_answer(&error) => Err(classify(error)),
+            _ => Ok(()),
+        }
+    }
+}
