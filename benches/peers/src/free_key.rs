@@ -105,7 +105,7 @@ pub fn rows(rounds: usize) -> Outcome<()> {
         ],
     )?;
     let of = |what| format!("{what}, of redis-rs");
-    print_row(&of("one task: latency"), &one[0][0], &one[1][0], Target::AtMost(1.05));
+    print_row(&of("one task: latency"), &one[0][0], &one[1][0], Target::AtMost(1.03));
     print_row(&of("one task, background: latency"), &one[2][0], &[], Target::AtMost(0.6));
     print_row(&of("one task, fenced: latency"), &one[3][0], &[], Target::AtMost(1.15));
     print_row(&of("one task: CPU time of the client"), &one[0][2], &one[1][2], Target::AtMost(1.1));
@@ -121,7 +121,7 @@ pub fn rows(rounds: usize) -> Outcome<()> {
     let (ours, rslock, fenced) = (&many[0], &many[1], &many[2]);
     print_row(&of("64 tasks: cycles per second"), &ours[1], &rslock[1], Target::AheadOfRslock(0.95));
     print_row(&of("64 tasks: CPU time of the client"), &ours[2], &rslock[2], Target::AtMost(1.15));
-    print_row(&of("64 tasks, fenced: cycles per second"), &fenced[1], &[], Target::AtLeast(0.6));
+    print_row(&of("64 tasks, fenced: cycles per second"), &fenced[1], &[], Target::AtLeast(0.65));
     print_row(&of("64 tasks, fenced: CPU time of the client"), &fenced[2], &[], Target::None);
     print_row(&of("64 tasks: CPU time of the server"), &ours[3], &rslock[3], Target::None);
     print_row("64 tasks: CPU time of the server, us a cycle", &ours[4], &rslock[4], Target::None);

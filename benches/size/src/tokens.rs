@@ -7,7 +7,31 @@ use proc_macro2::{Delimiter, TokenStream, TokenTree};
 /// What users compile.
 const FOLDERS: [&str; 4] = ["distlock-core/src", "distlock-macros/src", "distlock-cli/src", "src"];
 
-/// Prints how many tokens each folder had in a revision, and has now.
+/// The mechanisms of the core, with the beginnings of their paths. The first that fits a file has it.
+const MECHANISMS: [(&str, &[&str]); 11] = [
+    ("asking and waiting", &["request", "options", "lead", "acquire", "wait_queue"]),
+    ("holding and releasing", &["guard", "lease", "keeper", "shared"]),
+    ("Lua", &["store/redis/lua"]),
+    ("cluster", &["store/redis/cluster"]),
+    ("connections and checks", &["store/redis/connect", "store/redis/check", "store/redis/tls"]),
+    ("one server", &["store/redis"]),
+    ("quorum", &["store/quorum"]),
+    ("contract and memory", &["store"]),
+    ("manager", &["manager"]),
+    ("errors, events and web", &["error", "events", "web"]),
+    ("the rest", &[""]),
+];
+
+/// The tokens of each module.
+type Counts = Vec<(String, usize)>;
+
+/// The mechanism of a module of the core.
+fn mechanism(module: &str) -> Option<&'static str> {
+    let path = module.strip_prefix("distlock-core/src/")?;
+    Some(MECHANISMS.iter().find(|(_, starts)| starts.iter().any(|start| path.starts_with(start)))?.0)
+}
+
+/// Prints how many tokens each folder had in a revision, and has now: the core's by mechanism, too.
 pub(crate) fn compare(root: &Path, revision: &str, folders: &[String]) -> Result<(), Box<dyn Error>> {
     let git = |arguments: &[&str]| -> Result<String, Box<dyn Error>> {
         let output = Command::new("git").args(arguments).current_dir(root).output()?;
@@ -25,9 +49,26 @@ pub(crate) fn compare(root: &Path, revision: &str, folders: &[String]) -> Result
         // Git also lists what was deleted since the last commit.
         let now = now.lines().filter(|file| root.join(file).exists()).collect::<Vec<_>>().join("\n");
         let now = count(&now, |file| Ok(fs::read_to_string(root.join(file))?))?;
-        let tenths = 1000 * now / before.max(1);
-        println!("{folder:<32} {before:>12} {now:>8} {:>4}.{}", tenths / 10, tenths % 10);
+        let print = |name: &str, only: Option<&str>| {
+            let [before, now] = [&before, &now].map(|counts| {
+                let counted = counts.iter().filter(|(module, _)| only.is_none() || mechanism(module) == only);
+                counted.map(|(_, tokens)| tokens).sum::<usize>()
+            });
+            let tenths = 1000 * now / before.max(1);
+            println!("{name:<32} {before:>12} {now:>8} {:>4}.{}", tenths / 10, tenths % 10);
+        };
+        print(folder, None);
+        if folder == FOLDERS[0] {
+            for (name, _) in MECHANISMS {
+                print(&format!("  {name}"), Some(name));
+            }
+        }
     }
+    let lines = |revision: &[&str]| {
+        let code = ["grep", "-hvE", "^[[:space:]]*(--|$)"];
+        git(&[&code, revision, &["--", "distlock-core/*.lua"]].concat()).map(|code| code.lines().count())
+    };
+    println!("{:<32} {:>12} {:>8}", "lines of Lua", lines(&[revision])?, lines(&[])?);
     Ok(())
 }
 
@@ -35,7 +76,7 @@ pub(crate) fn compare(root: &Path, revision: &str, folders: &[String]) -> Result
 fn count(
     files: &str,
     read: impl Fn(&str) -> Result<String, Box<dyn Error>>,
-) -> Result<usize, Box<dyn Error>> {
+) -> Result<Counts, Box<dyn Error>> {
     let mut counts = Vec::new();
     // The modules of tests that have files of their own, as paths without an ending.
     let mut tests = Vec::new();
@@ -55,7 +96,11 @@ fn count(
             module.strip_prefix(test.as_str()).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
         })
     };
-    Ok(counts.iter().filter(|(module, _)| !is_test(module)).map(|(_, tokens)| tokens).sum())
+    Ok(counts
+        .iter()
+        .filter(|(module, _)| !is_test(module))
+        .map(|&(module, tokens)| (module.to_owned(), tokens))
+        .collect())
 }
 
 /// Counts the tokens, a pair of brackets as two. Notes the names of modules that only tests have.
