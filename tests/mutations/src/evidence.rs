@@ -167,12 +167,13 @@ pub fn page<'page>(
     }
     let broken = broken(&fs::read_to_string(root.join("tests/faults/broken.md")).unwrap_or_default());
     let gaps: Vec<_> = broken.iter().filter(|(_, result)| result.ends_with("a gap")).collect();
-    let seen = broken.iter().filter(|(_, result)| !result.starts_with(INVISIBLE)).count();
+    let not_run = broken.iter().filter(|(_, result)| result.starts_with('|')).count();
+    let seen = broken.iter().filter(|(_, result)| !result.starts_with(INVISIBLE)).count() - not_run;
     let names: Vec<_> = gaps.iter().map(|(name, _)| format!("`{name}`")).collect();
     let _ = writeln!(
         text,
         "\n### Broken variants\n\nThe simulation ran with {seen} [patches that break a promise](../faults/broken.md), and \
-         noticed {}. Gaps: {}.\n\n### Patches\n\n`cargo run -p mutations` has {} patches. Tests noticed {}, and did not notice {}. \
+         noticed {}. Gaps: {}. {not_run} more have no result.\n\n### Patches\n\n`cargo run -p mutations` has {} patches. Tests noticed {}, and did not notice {}. \
          {} were not run since they were last changed.",
         seen - gaps.len(),
         if names.is_empty() { "none".to_owned() } else { names.join(", ") },
