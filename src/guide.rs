@@ -42,8 +42,8 @@ macro_rules! page {
 
 page!(using, "../docs/using.md");
 page!(
-    // Its handlers need the feature, even where examples are tested without it.
-    #[cfg(any(not(doctest), feature = "axum"))]
+    // Its handlers need these features, even where examples are tested without them.
+    #[cfg(any(not(doctest), all(feature = "axum", feature = "replay")))]
     recipes,
     "../docs/recipes.md"
 );

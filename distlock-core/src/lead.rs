@@ -36,7 +36,7 @@ impl LockRequest {
     ///   [pass](crate::StoreError::is_transient). While a server is down, the call goes on trying.
     /// - [`LockError::Reentrant`], [`InvalidKey`](LockError::InvalidKey),
     ///   [`InvalidDuration`](LockError::InvalidDuration) and [`Config`](LockError::Config), as
-    ///   [`acquire`](Self::acquire). `Config` also with several keys, [`at_least`](Self::at_least),
+    ///   [`acquire`](Self::acquire). `Config` also with several keys, `once`, `permits`, `at_least`,
     ///   `renew(false)`, `fair(false)`, [`OnLost::Finish`](crate::OnLost::Finish) or
     ///   [`Release::Background`](crate::Release::Background).
     ///

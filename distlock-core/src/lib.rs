@@ -1,4 +1,4 @@
-//! Distributed locks as leases, on Redis or in memory: the part of [distlock](https://docs.rs/distlock)
+//! Distributed locks as leases, on Redis or in memory: the part of the crate `distlock`
 //! beneath its attribute, usable without it.
 //!
 //! # How a lock travels

@@ -88,6 +88,19 @@ impl LockManager {
 /// [`try_acquire`](Self::try_acquire) or [`run`](Self::run).
 ///
 /// Nothing is sent before the future of one of these methods is polled.
+///
+/// # Examples
+/// ```
+/// # extern crate distlock_core as distlock;
+/// # use std::time::Duration;
+/// # async fn example() -> Result<(), distlock::LockError> {
+/// let manager = distlock::LockManager::in_memory();
+/// let request = manager.lock("order:42").ttl(Duration::from_secs(10)).wait(Duration::from_secs(2));
+/// assert_eq!(request.run(async { "shipped" }).await?, "shipped");
+/// # Ok(()) }
+/// # let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+/// # runtime.block_on(example()).unwrap();
+/// ```
 #[must_use = "nothing is locked until `acquire`, `try_acquire` or `run` is awaited"]
 #[derive(Debug, Clone)]
 pub struct LockRequest {
@@ -640,6 +653,22 @@ impl LockRequest {
     ///
     /// # Cancel safety
     /// As [`run`](Self::run). A future that is dropped leaves the work undone unless it was noted before.
+    ///
+    /// # Examples
+    /// ```
+    /// # extern crate distlock_core as distlock;
+    /// # use std::time::Duration;
+    /// # async fn example() -> Result<(), distlock::LockError> {
+    /// let manager = distlock::LockManager::in_memory();
+    /// let report = || manager.lock("report:monday").once(Duration::from_secs(3600));
+    /// assert_eq!(report().run_once(async { Err::<(), _>("no data yet") }).await?, Err("no data yet"));
+    /// assert_eq!(report().run_once(async { Ok::<_, ()>("sent") }).await?, Ok("sent"));
+    /// let again = report().run_once(async { Ok::<_, ()>("sent twice") }).await;
+    /// assert!(matches!(again, Err(distlock::LockError::AlreadyDone { .. })));
+    /// # Ok(()) }
+    /// # let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    /// # runtime.block_on(example()).unwrap();
+    /// ```
     pub async fn run_once<T, E>(
         self,
         body: impl Future<Output = Result<T, E>>,

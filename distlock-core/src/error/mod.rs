@@ -101,8 +101,8 @@ pub enum LockError {
 
     /// The lease ended while the body ran. The body was stopped at its next await, or told by its guard.
     ///
-    /// Usual causes: the server was unreachable for most of the ttl, the key was deleted, or the body blocked
-    /// its thread. The body's effects up to then stand, and another owner may have begun: find out what was
+    /// Usual causes: the server was unreachable for most of the ttl, the key was deleted, or the process
+    /// stood still. The body's effects up to then stand, and another owner may have begun: find out what was
     /// done before you repeat it, or let the resource check fencing tokens.
     #[non_exhaustive]
     Lost {
@@ -374,14 +374,27 @@ impl From<LockError> for io::Error {
 }
 
 /// How a lease ended under its body.
+///
+/// # Examples
+/// ```
+/// # extern crate distlock_core as distlock;
+/// # use std::time::Duration;
+/// # async fn example() -> Result<(), distlock::LockError> {
+/// let manager = distlock::LockManager::in_memory();
+/// let guard = manager.lock("job").max_hold(Duration::from_millis(200)).acquire().await?;
+/// assert_eq!(guard.lost().await, distlock::LostReason::MaxHold);
+/// # Ok(()) }
+/// # let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+/// # runtime.block_on(example()).unwrap();
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LostReason {
     /// The lease's validity ran out before a renewal succeeded.
     ///
-    /// Usual causes: the server was unreachable for most of the ttl, the body blocked its thread, or `renew =
-    /// false` with a ttl shorter than the body. Raise the ttl, renew, or move blocking work to
-    /// `spawn_blocking`.
+    /// Usual causes: the server was unreachable for most of the ttl, the process stood still, or `renew =
+    /// false` with a ttl shorter than the body. Raise the ttl, or renew. In memory, and with a store or connection
+    /// of your own, a task that blocks its thread holds up renewals, too: move it to `spawn_blocking`.
     #[error("the lease ran out before it was renewed")]
     Expired,
     /// The store answered that the key is gone or another owner's.

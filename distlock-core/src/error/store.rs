@@ -86,6 +86,19 @@ pub(crate) enum Denial {
 /// `TimedOut`, `Unavailable`, `ReadOnly`, `NotReplicated`, `TooLate` and `NoQuorum`. It does so for one ttl,
 /// or for longer where the cause is known to pass: ten seconds if grants come too late, three minutes on a
 /// cluster and behind sentinels, and as long as a `failover_delay` or a `restart_delay` lasts.
+///
+/// # Examples
+/// ```
+/// # extern crate distlock_core as distlock;
+/// # async fn example() -> Result<(), distlock::LockError> {
+/// let manager = distlock::LockManager::in_memory();
+/// manager.shutdown().await;
+/// let Err(distlock::LockError::Store { source, .. }) = manager.lock("job").acquire().await else { panic!() };
+/// assert_eq!(source.kind(), distlock::StoreErrorKind::ShutDown);
+/// # Ok(()) }
+/// # let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+/// # runtime.block_on(example()).unwrap();
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StoreErrorKind {

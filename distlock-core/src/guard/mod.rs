@@ -130,6 +130,19 @@ impl LockGuard {
 
     /// The fencing token of a key, if the guard has the key and [`fenced`](crate::LockRequest::fenced) asked
     /// for one. Each key has its own.
+    ///
+    /// # Examples
+    /// ```
+    /// # extern crate distlock_core as distlock;
+    /// # async fn example() -> Result<(), distlock::LockError> {
+    /// let manager = distlock::LockManager::in_memory();
+    /// let guard = manager.lock_all(["account:1", "account:2"]).fenced().acquire().await?;
+    /// assert!(guard.fencing_token_of("account:1").is_some());
+    /// assert!(guard.fencing_token_of("account:3").is_none());
+    /// # Ok(()) }
+    /// # let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    /// # runtime.block_on(example()).unwrap();
+    /// ```
     pub fn fencing_token_of(&self, key: &str) -> Option<FencingToken> {
         self.leases().find(|lease| lease.key.name() == key)?.fence
     }
@@ -176,6 +189,21 @@ impl LockGuard {
 
     /// What is left of the lease if no renewal follows, less the allowance for clock drift; zero if the lease
     /// is lost.
+    ///
+    /// # Examples
+    /// ```
+    /// # extern crate distlock_core as distlock;
+    /// # use std::time::Duration;
+    /// # async fn example() -> Result<(), distlock::LockError> {
+    /// let manager = distlock::LockManager::in_memory();
+    /// let guard = manager.lock("order:42").acquire().await?;
+    /// if guard.remaining() < Duration::from_secs(25) {
+    ///     guard.renew().await?; // before a step that must not be stopped
+    /// }
+    /// # Ok(()) }
+    /// # let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    /// # runtime.block_on(example()).unwrap();
+    /// ```
     pub fn remaining(&self) -> Duration {
         self.leases().map(|lease| lease.remaining(Moment::now())).min().unwrap_or_default()
     }

@@ -42,6 +42,19 @@ impl LockGuard {
     /// If the future is dropped, the release goes on in the background. The key is free when the server has
     /// answered it, and after the ttl at the latest. With [`once`](crate::LockRequest::once), the work may then
     /// not be noted as done.
+    ///
+    /// # Examples
+    /// ```
+    /// # extern crate distlock_core as distlock;
+    /// # async fn example() -> Result<(), distlock::LockError> {
+    /// let manager = distlock::LockManager::in_memory();
+    /// let guard = manager.lock("order:42").acquire().await?;
+    /// guard.release().await?;
+    /// assert!(manager.inspect("order:42").await?.is_none());
+    /// # Ok(()) }
+    /// # let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    /// # runtime.block_on(example()).unwrap();
+    /// ```
     pub async fn release(self) -> Result<(), LockError> {
         self.ensure_runtime("release")?;
         if self.below.is_some() {

@@ -74,6 +74,18 @@ impl LockManager {
     }
 
     /// Sets a manager up piece by piece.
+    ///
+    /// # Examples
+    /// ```
+    /// # extern crate distlock_core as distlock;
+    /// # use std::time::Duration;
+    /// # async fn example() -> Result<(), distlock::LockError> {
+    /// let builder = distlock::LockManager::builder().url("memory://").namespace("shop");
+    /// let manager = builder.ttl(Duration::from_secs(10)).connect().await?;
+    /// # Ok(()) }
+    /// # let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    /// # runtime.block_on(example()).unwrap();
+    /// ```
     pub fn builder() -> LockManagerBuilder {
         LockManagerBuilder {
             choice: None,
@@ -134,6 +146,16 @@ impl LockManager {
 
     /// A manager over a connection of your own, with the default settings: see
     /// [`connection`](LockManagerBuilder::connection), which also takes settings.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # extern crate distlock_core as distlock;
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// let client = redis::Client::open("redis://127.0.0.1/")?;
+    /// let connection = client.get_multiplexed_async_connection().await?;
+    /// let manager = distlock::LockManager::from_connection(connection);
+    /// # Ok(()) }
+    /// ```
     #[cfg(feature = "redis")]
     pub fn from_connection<C>(connection: C) -> Self
     where
@@ -220,6 +242,15 @@ impl LockManagerBuilder {
     ///
     /// The manager makes connections of its own with it, among them those for waiting, with the timeouts of
     /// this builder.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # extern crate distlock_core as distlock;
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// let client = redis::Client::open("redis://127.0.0.1/")?;
+    /// let manager = distlock::LockManager::builder().client(client).connect().await?;
+    /// # Ok(()) }
+    /// ```
     #[cfg(feature = "redis")]
     pub fn client(mut self, client: redis::Client) -> Self {
         let open = move |settings| of_client(&client, settings);
@@ -237,6 +268,16 @@ impl LockManagerBuilder {
     /// waiters poll. Its first use asks whether the server is fit for locks, as for a URL. Make it with
     /// `TcpSettings::set_nodelay(true)`: otherwise a command may wait for up to a round trip until the one
     /// before it was acknowledged. A [`client`](Self::client) has none of these limits.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # extern crate distlock_core as distlock;
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// let client = redis::Client::open("redis://127.0.0.1/")?;
+    /// let connection = client.get_multiplexed_async_connection().await?;
+    /// let manager = distlock::LockManager::builder().connection(connection).connect().await?;
+    /// # Ok(()) }
+    /// ```
     #[cfg(feature = "redis")]
     pub fn connection<C>(mut self, connection: C) -> Self
     where
@@ -298,6 +339,17 @@ impl LockManagerBuilder {
     /// Each connection takes the latest ones when it is made, and authenticates anew whenever the provider
     /// has others. No held lock and no waiter notices. Each connection subscribes to the provider, whose
     /// stream must give the current credentials at once.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # extern crate distlock_core as distlock;
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn with(provider: impl redis::StreamingCredentialsProvider + 'static) -> Result<(), distlock::LockError> {
+    /// let builder = distlock::LockManager::builder().url("rediss://locks.example/");
+    /// let manager = builder.credentials(provider).connect().await?;
+    /// # Ok(()) }
+    /// # Ok(()) }
+    /// ```
     #[cfg(feature = "credentials")]
     pub fn credentials(mut self, provider: impl redis::StreamingCredentialsProvider + 'static) -> Self {
         self.settings.credentials = Some(crate::store::redis::Credentials::new(provider));
@@ -357,6 +409,16 @@ impl LockManagerBuilder {
     /// A server tells by its own clock how long it has been up. A node that boots with a wrong clock and is
     /// stepped forward afterwards looks as if it had been up for a long time, unless the manager knew it
     /// before the restart. A restart behind a proxy that keeps the connections of its clients is not noticed.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # extern crate distlock_core as distlock;
+    /// # use std::time::Duration;
+    /// # async fn example() -> Result<(), distlock::LockError> {
+    /// let builder = distlock::LockManager::builder().url("redlock://a,b,c");
+    /// let manager = builder.restart_delay(Duration::from_secs(120)).connect().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn restart_delay(mut self, delay: Duration) -> Self {
         self.overrides.restart_delay = Some(delay);
         self
@@ -405,6 +467,16 @@ impl LockManagerBuilder {
     /// The first connection that meets a replication id writes down the server's time, and the delay counts
     /// from then. A server that is promoted behind a proxy, without breaking the proxy's connections to its
     /// clients, is not noticed.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # extern crate distlock_core as distlock;
+    /// # use std::time::Duration;
+    /// # async fn example() -> Result<(), distlock::LockError> {
+    /// let builder = distlock::LockManager::builder().url("redis-sentinel://a,b,c/locks");
+    /// let manager = builder.failover_delay(Duration::from_secs(40)).connect().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn failover_delay(mut self, delay: Duration) -> Self {
         self.overrides.failover_delay = Some(delay);
         self
@@ -421,6 +493,15 @@ impl LockManagerBuilder {
     /// This makes the window of a failover smaller: that many replicas had the lease, and a primary that is
     /// cut off from them grants nothing. It does not close the window: the replica that is promoted need not
     /// be one of them, and its clock need not agree.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # extern crate distlock_core as distlock;
+    /// # async fn example() -> Result<(), distlock::LockError> {
+    /// let builder = distlock::LockManager::builder().url("redis-sentinel://a,b,c/locks");
+    /// let manager = builder.replicas(1).connect().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn replicas(mut self, count: u32) -> Self {
         self.overrides.replicas = Some(count);
         self

@@ -39,6 +39,18 @@ pub fn with_manager<F: Future>(manager: LockManager, future: F) -> impl Future<O
 ///
 /// # Cancel safety
 /// That of [`LockManager::shutdown`].
+///
+/// # Examples
+/// ```
+/// # extern crate distlock_core as distlock;
+/// # async fn example() -> Result<(), distlock::LockError> {
+/// distlock::set_default(distlock::LockManager::in_memory());
+/// // The program does its work.
+/// distlock::shutdown().await;
+/// # Ok(()) }
+/// # let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+/// # runtime.block_on(example()).unwrap();
+/// ```
 pub async fn shutdown() {
     if let Some(manager) = current() {
         manager.shutdown().await;
@@ -50,6 +62,19 @@ pub async fn shutdown() {
 ///
 /// # Cancel safety
 /// That of [`LockManager::drain`].
+///
+/// # Examples
+/// ```
+/// # extern crate distlock_core as distlock;
+/// # use std::time::Duration;
+/// # async fn example() -> Result<(), distlock::LockError> {
+/// distlock::set_default(distlock::LockManager::in_memory());
+/// // The program does its work.
+/// distlock::drain(Duration::from_secs(20)).await;
+/// # Ok(()) }
+/// # let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+/// # runtime.block_on(example()).unwrap();
+/// ```
 pub async fn drain(patience: Duration) {
     if let Some(manager) = current() {
         manager.drain(patience).await;

@@ -303,7 +303,8 @@ pub trait Store: Send + Sync + 'static {
 
     /// Whether the store works on any tokio runtime, and not only on the caller's. Leases are then renewed on
     /// a thread of this library, so that a task which blocks its thread loses no lock.
-    #[doc(hidden)]
+    ///
+    /// The default is false.
     fn works_on_any_runtime(&self) -> bool {
         false
     }

@@ -42,6 +42,15 @@ const PROBE_PATIENCE: Duration = Duration::from_secs(2);
 ///
 /// Each key's lease is on the primary of the key's slot. If the slot moves, or a replica takes over, the
 /// lease goes along as far as the cluster has copied it.
+///
+/// # Examples
+/// ```no_run
+/// # extern crate distlock_core as distlock;
+/// # async fn example() -> Result<(), distlock::LockError> {
+/// let store = distlock::ClusterStore::open(["redis://a:7000", "redis://b:7000"])?;
+/// let manager = distlock::LockManager::builder().store(store).build()?;
+/// # Ok(()) }
+/// ```
 pub struct ClusterStore {
     servers: Arc<Servers>,
 }
