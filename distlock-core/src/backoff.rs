@@ -16,6 +16,9 @@ pub(crate) struct Backoff {
 }
 
 impl Backoff {
+    /// Before a command that has failed is sent again.
+    pub(crate) const AFTER_FAILURE: Self = Self::new(Duration::from_millis(10), Duration::from_secs(1));
+
     /// Delays from `first`, doubling up to `longest`, without jitter.
     pub(crate) const fn new(first: Duration, longest: Duration) -> Self {
         Self { next: first, longest, jitter: 0.0 }

@@ -81,8 +81,7 @@ impl Holder {
     /// The holder that an owner token stands for. The key has no namespace.
     #[must_use]
     pub fn new(key: &str, owner: &OwnerToken) -> Self {
-        let mut buffer = [0; OwnerToken::MAX_BYTES];
-        Self::stored(key, owner.encode(&mut buffer).as_bytes())
+        Self::stored(key, owner.encode_bytes(&mut [0; _]))
     }
 
     /// The holder that a store's value stands for, be it what [`OwnerToken::encode`] writes or another
@@ -166,7 +165,7 @@ impl HolderId {
 
 impl From<&OwnerToken> for HolderId {
     fn from(owner: &OwnerToken) -> Self {
-        Self::of(owner.encode(&mut [0; OwnerToken::MAX_BYTES]).as_bytes())
+        Self::of(owner.encode_bytes(&mut [0; _]))
     }
 }
 

@@ -97,10 +97,6 @@ pub use manager::{
 };
 pub use options::{OnLost, Release};
 pub use request::LockRequest;
-#[cfg(feature = "redis")]
-pub use store::ClusterStore;
-#[cfg(feature = "redis")]
-pub use store::RedisStore;
 #[cfg(feature = "tls")]
 pub use store::Tls;
 pub use store::{
@@ -108,6 +104,8 @@ pub use store::{
     HandOver, Hint, HintFuture, HolderPages, MemoryStore, NextWaiter, PageFuture, QuorumStore, Right,
     ServerDiagnosis, Store, StoreFuture,
 };
+#[cfg(feature = "redis")]
+pub use store::{ClusterStore, RedisStore};
 pub use token::{FencingToken, OwnerToken};
 pub use web::Problem;
 #[cfg(feature = "tower")]

@@ -491,7 +491,7 @@ impl LockRequest {
             let guard =
                 self.call(&now).await.inspect_err(|error| report.refused(error, self.template, now.at))?;
             for lease in guard.leases() {
-                lease.hand_out();
+                lease.begin_at_least();
                 report.granted(&lease.key, &lease.span, now.at);
             }
             if self.options.once.is_none() {
@@ -512,7 +512,7 @@ impl LockRequest {
         let keeper = manager.keeper().map_err(|error| misuse(name, error.to_string()))?;
         let _under_way = keeper.shared.calls.enter();
         let mut call =
-            Call { keeper: &keeper, key: &key, options: &self.options, began: now.at, started: *now };
+            Call { keeper: &keeper, key: &key, options: &self.options, began: now.at, reached_key: *now };
         if self.several.len() > MOST_KEYS {
             return Err(misuse(&self.name, "a call locks at most 64 keys; lock what they have in common"));
         }
@@ -523,7 +523,7 @@ impl LockRequest {
         if self.options.once.is_some() {
             call.admit().map_err(|error| error.for_key(&self.name))?;
             Box::pin(once::refuse_done(&*keeper.shared.store, &key)).await?;
-            call.started = Moment::now();
+            call.reached_key = Moment::now();
         }
         call.acquire(self.options.wait).await
     }

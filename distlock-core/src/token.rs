@@ -219,8 +219,8 @@ static LABELS: Mutex<Vec<Label>> = Mutex::new(Vec::new());
 static HOST: LazyLock<String> = LazyLock::new(|| {
     let told = ["/proc/sys/kernel/hostname", "/etc/hostname"].map(|file| fs::read_to_string(file).ok());
     let named = ["HOSTNAME", "COMPUTERNAME"].map(|name| env::var(name).ok());
-    let found = told.into_iter().chain(named).flatten().map(|host| in_label_characters(host.trim()));
-    found.into_iter().find(|host| !host.is_empty()).unwrap_or_else(|| "unknown-host".to_owned())
+    let mut found = told.into_iter().chain(named).flatten().map(|host| in_label_characters(host.trim()));
+    found.find(|host| !host.is_empty()).unwrap_or_else(|| "unknown-host".to_owned())
 });
 
 impl Label {

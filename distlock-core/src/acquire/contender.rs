@@ -41,15 +41,16 @@ impl Call<'_> {
         // whether the key is held.
         let mut contender = Contender::new(&place);
         let contending = {
-            let answer =
-                self.ask(&mut contender.talk.owner, Some(Enqueue::new(self.started.at)), &self.started).await;
+            let answer = self
+                .ask(&mut contender.talk.owner, Some(Enqueue::new(self.reached_key.at)), &self.reached_key)
+                .await;
             if answer.is_ok() && self.keeper.wait_queues.leave_unnoticed(self.key) {
                 // Neither owns anything, and there is no queue that their drops could tell.
                 mem::forget(contender);
                 mem::forget(place);
                 return answer;
             }
-            contender.note(&answer, self.started.at);
+            contender.note(&answer, self.reached_key.at);
             Box::pin(contender.contend(Some(answer), deadline))
         };
         contending.await
@@ -84,7 +85,7 @@ impl Place<'_> {
     async fn give_up(&self) -> Answer {
         {
             let state = self.state();
-            if state.was_busy_since(self.call.started.at) || state.held_here {
+            if state.was_busy_since(self.call.reached_key.at) || state.held_here {
                 return Err(Refusal::Busy(state.holder()));
             }
         }
@@ -120,7 +121,7 @@ impl<'a> Contender<'a> {
             owner: call.new_owner(),
             ttl,
             fenced,
-            waiting_since: call.started.at,
+            waiting_since: call.reached_key.at,
             ask_at: None,
         };
         Self { call, place, talk }
@@ -189,7 +190,7 @@ impl<'a> Contender<'a> {
         if let Some((_, error)) = failing {
             return Err(error.into());
         }
-        if is_asking && !place.state().was_busy_since(call.started.at) {
+        if is_asking && !place.state().was_busy_since(call.reached_key.at) {
             // No answer has said yet whether the key is held. So the call waits for the first answer, as without
             // `wait`.
             return self.ask().await;

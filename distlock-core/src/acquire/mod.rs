@@ -66,15 +66,16 @@ impl From<StoreError> for Refusal {
 /// A checked request on its way.
 ///
 /// # Cancel safety
-/// See [the room](self): the next waiter or the keeper finishes what a dropped call has begun.
+/// See [the module](self): the next waiter or the keeper finishes what a dropped call has begun.
 pub(crate) struct Call<'a> {
     pub(crate) keeper: &'a Keeper,
     pub(crate) key: &'a Key,
     pub(crate) options: &'a Options,
     /// When the call began. Its deadline is counted from here.
     pub(crate) began: Instant,
-    /// When it has come to this key. Its rank among waiters, and a lease that it gets at once, count from here.
-    pub(crate) started: Moment,
+    /// When it has come to this key: later than `began` after other keys, or after the question whether the work is
+    /// done. Its rank among waiters, and a lease that it gets at once, count from here.
+    pub(crate) reached_key: Moment,
 }
 
 /// An owner of one call alone. Its drop leaves it to the keeper.
@@ -97,7 +98,7 @@ impl Call<'_> {
             Wait::No if self.keeper.wait_queues.find(self.key).is_some() => self.ask_who_holds().await,
             Wait::No => {
                 let mut asking = OwnerOfCall { call: self, owner: self.new_owner() };
-                self.ask(&mut asking.owner, None, &self.started).await
+                self.ask(&mut asking.owner, None, &self.reached_key).await
             }
             wait => self.wait_until(wait.deadline(self.began)).await,
         };
@@ -131,7 +132,7 @@ impl Call<'_> {
 
     /// Refuses a call that has other waiters before it, with the holder that the store names.
     async fn ask_who_holds(&self) -> Answer {
-        let holder = send_with_retries(|| self.keeper.shared.store.inspect(self.key)).await.0?;
+        let holder = send_with_retries(|| self.keeper.shared.store.inspect(self.key)).await?;
         // The key may be free by now, and its work done.
         let holder = holder.filter(|holder| holder.kind != HolderKind::Done);
         let remaining = holder.as_ref().and_then(|holder| holder.remaining);

@@ -41,7 +41,7 @@ impl Call<'_> {
         let lower = &Options { renew: true, max_hold: None, ..*self.options };
         let acquire = |at: usize, wait| async move {
             let options = if at + 1 == keys.len() { self.options } else { lower };
-            Call { key: &keys[at], options, started: Moment::now(), ..*self }.acquire(wait).await
+            Call { key: &keys[at], options, reached_key: Moment::now(), ..*self }.acquire(wait).await
         };
         let (wait, mut next) = (self.options.wait, 0);
         loop {

@@ -1,6 +1,6 @@
 //! Work that is done once: what is read after the grant, and noted before the release.
 
-use std::{panic::AssertUnwindSafe, time::Duration};
+use std::panic::AssertUnwindSafe;
 
 use futures_util::FutureExt;
 use tokio::time::{Instant, sleep};
@@ -18,7 +18,7 @@ use crate::{
 /// Refuses a call whose work is done, before it asks for the key: what is done needs no lock. Another error is left to
 /// the acquire if it may pass.
 pub(crate) async fn refuse_done(store: &dyn Store, key: &Key) -> Result<(), LockError> {
-    match send_with_retries(|| store.done(key)).await.0 {
+    match send_with_retries(|| store.done(key)).await {
         Err(error) if error.is_transient() => Ok(()),
         answer => undone(key, answer),
     }
@@ -90,9 +90,9 @@ impl LockGuard {
         deadline: Option<Instant>,
         send: impl Fn(&dyn Store) -> StoreFuture<T>,
     ) -> Result<T, StoreError> {
-        let mut pauses = Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
+        let mut pauses = Backoff::AFTER_FAILURE;
         loop {
-            match send_with_retries(|| send(&*self.keeper.shared.store)).await.0 {
+            match send_with_retries(|| send(&*self.keeper.shared.store)).await {
                 Err(error)
                     if error.is_transient()
                         && self.is_held()

@@ -17,7 +17,7 @@ use crate::{
     clock::Moment,
     error::{LockError, LostReason, StoreError},
     events,
-    lease::{Farewell, Life, Sent, Stage},
+    lease::{Farewell, Life, Sent},
     options::Release,
     shared::Phase,
     store::retry::{Resending, poll_once},
@@ -214,7 +214,7 @@ impl<'a> Leaving<'a> {
         let was_owner = answer.map(|released| released || command.was_resent());
         self.command = None;
         if was_owner.is_ok() {
-            self.life.stage = Stage::Idle;
+            self.life.note_released_by_guard();
             keeper.wait_queues.notify_released(&lease.key);
         }
         Poll::Ready(was_owner)

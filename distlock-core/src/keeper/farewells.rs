@@ -174,8 +174,7 @@ impl KeeperState {
             // key: that task's release has to name the contender. At the end of a program no waiter takes the key.
             let queue = || if life.has_key() && !self.is_ending() { queues.find(key) } else { None };
             let sent = send_with_retries(|| shared.send_release(key, owner, *keep_until, queue().as_deref()));
-            let (answer, _) =
-                timeout(*ttl, sent).await.unwrap_or_else(|_| (Err(StoreError::timed_out()), true));
+            let answer = timeout(*ttl, sent).await.unwrap_or_else(|_| Err(StoreError::timed_out()));
             let now = Instant::now();
             let Err(error) = answer else {
                 queues.notify_released(key);

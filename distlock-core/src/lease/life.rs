@@ -127,6 +127,11 @@ impl Life {
         action
     }
 
+    /// The store has answered the guard's own release. A lost question remains, for which the keeper releases again.
+    pub(crate) fn note_released_by_guard(&mut self) {
+        self.stage = Stage::Idle;
+    }
+
     /// Whether the store has granted the key, and has not ended that yet.
     pub(crate) fn has_key(self) -> bool {
         matches!(self.stage, Stage::Holds | Stage::Leaves { had_key: true, .. })

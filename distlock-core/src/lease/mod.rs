@@ -61,7 +61,7 @@ pub(crate) struct Lease {
     pub(crate) span: HoldSpan,
     /// Notified when the lease is [lost](Self::lose). Whoever listens before it reads the status misses nothing.
     pub(crate) loss: Notify,
-    is_handed_out: AtomicBool,
+    has_at_least_begun: AtomicBool,
     /// The end of `max_hold`.
     hold_until: Option<Instant>,
     state: Mutex<State>,
@@ -121,7 +121,7 @@ impl Lease {
             released: AtomicBool::new(false),
             bodies: Count::default(),
             loss: Notify::new(),
-            is_handed_out: AtomicBool::new(false),
+            has_at_least_begun: AtomicBool::new(false),
             // A deadline that overflows `Instant` counts as no deadline.
             hold_until: options.max_hold.and_then(|hold| now.at.checked_add(hold)),
             state: Mutex::new(State {
@@ -275,13 +275,13 @@ impl Lease {
 /// The end of the hold, and what is reported of it.
 impl Lease {
     /// Lets `at_least` count. Until then a key is free at once that is given back because another one is held.
-    pub(crate) fn hand_out(&self) {
-        self.is_handed_out.store(true, Ordering::Relaxed);
+    pub(crate) fn begin_at_least(&self) {
+        self.has_at_least_begun.store(true, Ordering::Relaxed);
     }
 
     /// Until when the key is to be kept for `at_least`; `None` if that time is over.
     pub(crate) fn keep_until(&self, now: Moment) -> Option<Instant> {
-        if self.options.at_least.is_zero() || !self.is_handed_out.load(Ordering::Relaxed) {
+        if self.options.at_least.is_zero() || !self.has_at_least_begun.load(Ordering::Relaxed) {
             return None;
         }
         let rest = self.options.at_least.saturating_sub(now.since(self.granted));
@@ -306,7 +306,7 @@ impl Lease {
         let State { sent, lasts, .. } = *self.state.lock();
         let is_worth_it = self.remaining(now) > lasts / 2;
         (is_worth_it && !self.life.lost_question && self.keep_until(now).is_none())
-            .then(|| HandOver::new(sent, lasts).left_at(Some(now)))
+            .then(|| HandOver { left_at: Some(now), ..HandOver::new(sent, lasts) })
     }
 
     /// Notes how long a poll of a body took, or by how much the keeper woke late.

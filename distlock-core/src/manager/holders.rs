@@ -78,7 +78,7 @@ impl LockManager {
     }
 
     async fn holder_of(&self, key: Key) -> Result<Option<Holder>, LockError> {
-        let (answer, _) = send_with_retries(|| self.shared().store.inspect(&key)).await;
+        let answer = send_with_retries(|| self.shared().store.inspect(&key)).await;
         answer.map_err(|error| error.for_key(key.name()))
     }
 
@@ -151,7 +151,7 @@ impl LockManager {
             return Ok(false);
         };
         let store = &self.shared().store;
-        let (answer, _) = send_with_retries(|| store.break_lock(&key, id)).await;
+        let answer = send_with_retries(|| store.break_lock(&key, id)).await;
         let is_broken = answer.map_err(|error| error.for_key(key.name()))?;
         if is_broken {
             events::broken(&key, holder.label.as_deref().unwrap_or("-"));

@@ -54,16 +54,13 @@ where
 
 /// Runs a task on a runtime of this library, if there is `own` one. In a simulation, which has no threads, and
 /// otherwise, it runs beside its callers.
-pub(crate) fn spawn_on_own_thread<F>(
+pub(crate) fn spawn_on_own_thread(
     callers: &Handle,
     own: impl FnOnce() -> Option<Handle>,
-    future: F,
-) -> JoinHandle<F::Output>
-where
-    F: Future<Output: Send> + Send + 'static,
-{
+    future: impl Future<Output = ()> + Send + 'static,
+) {
     let own = if replaced(|_| ()).is_some() { None } else { own() };
-    spawn(own.as_ref().unwrap_or(callers), future)
+    spawn(own.as_ref().unwrap_or(callers), future);
 }
 
 /// Tells one runtime from another.

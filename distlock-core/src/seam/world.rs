@@ -17,6 +17,8 @@ use std::{
 use pin_project_lite::pin_project;
 use tokio::io::{AsyncRead, AsyncWrite};
 
+use crate::sync::OnDrop;
+
 /// What a simulation has in place of the host.
 pub trait World {
     /// Fills the buffer by chance.
@@ -62,17 +64,13 @@ thread_local! {
 
 /// Calls `live` with this world in place of the host for the current thread.
 pub fn live_in<R>(world: Rc<dyn World>, live: impl FnOnce() -> R) -> R {
-    /// A panic of `live` ends the world, too.
-    struct End;
-    impl Drop for End {
-        fn drop(&mut self) {
-            WORLD.take();
-            COUNTS.take();
-        }
-    }
     WORLDS.set(WORLDS.get().wrapping_add(1));
     WORLD.set(Some(world));
-    let _end = End;
+    // A panic of `live` ends the world, too.
+    let _end = OnDrop(|| {
+        WORLD.take();
+        COUNTS.take();
+    });
     live()
 }
 

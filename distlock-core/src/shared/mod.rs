@@ -117,7 +117,7 @@ impl Shared {
                 events::fence_not_kept(key, &error);
             }
         }
-        let is_owner = send_with_retries(|| self.store.renew(key, owner, options.ttl)).await.0?;
+        let is_owner = send_with_retries(|| self.store.renew(key, owner, options.ttl)).await?;
         if is_owner {
             lease.confirm(sent, Moment::now());
             events::renewed(key);

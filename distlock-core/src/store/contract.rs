@@ -3,15 +3,19 @@
 // What a default method does not need, a pointer passes on.
 #![expect(clippy::used_underscore_binding, reason = "`auto_impl` names each argument as the trait does")]
 
-use std::{fmt, future::Future, pin::Pin, time::Duration};
+use std::{
+    fmt,
+    future::{pending, ready},
+    pin::Pin,
+    time::Duration,
+};
 
 use futures_util::stream::{self, Stream, TryStreamExt};
+use tokio::time::Instant;
 
-use super::{
-    diagnosis::Diagnosis,
-    hand_over::{Enqueue, Hint, HintFuture, NextWaiter},
-};
+use super::diagnosis::Diagnosis;
 use crate::{
+    clock::Moment,
     error::{StoreError, StoreErrorKind},
     holder::{Holder, HolderId, HolderKind},
     key::Key,
@@ -215,14 +219,14 @@ pub trait Store: Send + Sync + 'static {
         _lasts: Duration,
         _result: &str,
     ) -> StoreFuture<bool> {
-        Box::pin(std::future::ready(Err(cannot_remember())))
+        cannot_remember()
     }
 
     /// Answers whether the work of the key [is done](Self::mark_done).
     ///
     /// The default fails as [`Unfit`](StoreErrorKind::Unfit).
     fn done(&self, _key: &Key) -> StoreFuture<Option<Done>> {
-        Box::pin(std::future::ready(Err(cannot_remember())))
+        cannot_remember()
     }
 
     /// Answers the key's holder; `None` if the key is free. A free key whose work is done has a holder that is
@@ -247,7 +251,7 @@ pub trait Store: Send + Sync + 'static {
     /// quorum may have to be told yet. The default fails as [`Refused`](StoreErrorKind::Refused).
     fn break_lock(&self, _key: &Key, _holder: HolderId) -> StoreFuture<bool> {
         let detail = "this store cannot break a lock";
-        Box::pin(std::future::ready(Err(StoreError::new(StoreErrorKind::Refused, detail))))
+        Box::pin(ready(Err(StoreError::new(StoreErrorKind::Refused, detail))))
     }
 
     /// Acquires with a fencing token as a node of a quorum, whose nodes are to draw one number: `proposal`,
@@ -272,7 +276,7 @@ pub trait Store: Send + Sync + 'static {
     fn raise_fence(&self, _key: &Key, _owner: &OwnerToken, _fence: FencingToken) -> StoreFuture<bool> {
         let detail =
             "this store cannot raise a fencing token, so it cannot be a quorum's node for fenced locks";
-        Box::pin(std::future::ready(Err(StoreError::new(StoreErrorKind::Refused, detail))))
+        Box::pin(ready(Err(StoreError::new(StoreErrorKind::Refused, detail))))
     }
 
     /// Takes the key again, if it is free, for an owner whose lease a node of a quorum has lost while the
@@ -289,7 +293,7 @@ pub trait Store: Send + Sync + 'static {
         _rest_of_ttl: Duration,
         _fence: Option<FencingToken>,
     ) -> StoreFuture<bool> {
-        Box::pin(std::future::ready(Ok(false)))
+        Box::pin(ready(Ok(false)))
     }
 
     /// Whether the store grants a key to as many owners at a time as the key has [permits](Key::permits).
@@ -394,7 +398,7 @@ pub trait Store: Send + Sync + 'static {
     ///
     /// A hint may be late, lost or spurious: waiters also ask by themselves. The default never ends.
     fn hint(&self, _key: &Key, _owner: &OwnerToken) -> HintFuture {
-        never()
+        Box::pin(pending())
     }
 
     /// Ends when the key, which is held, may have become free: the hint for a quorum's waiters, which are in
@@ -402,7 +406,7 @@ pub trait Store: Send + Sync + 'static {
     ///
     /// It does not end for a key that is free at the first poll. The default never ends.
     fn wait_for_change(&self, _key: &Key) -> HintFuture {
-        never()
+        Box::pin(pending())
     }
 
     /// Says what the store's servers are like, for [`LockManager::diagnose`](crate::LockManager::diagnose).
@@ -410,22 +414,18 @@ pub trait Store: Send + Sync + 'static {
     ///
     /// The default says nothing.
     fn diagnose(&self) -> DiagnosisFuture {
-        Box::pin(std::future::ready(Diagnosis::default()))
+        Box::pin(ready(Diagnosis::default()))
     }
 }
 
-fn cannot_remember() -> StoreError {
+fn cannot_remember<T>() -> StoreFuture<T> {
     let detail = "this store cannot remember that the work of a key is done (once); use one Redis server, a cluster or \
                   the store in memory";
-    StoreError::new(StoreErrorKind::Unfit, detail)
+    Box::pin(async move { Err(StoreError::new(StoreErrorKind::Unfit, detail)) })
 }
 
 /// The future of a store's diagnosis. It owns all that it uses.
 pub type DiagnosisFuture = Pin<Box<dyn Future<Output = Diagnosis> + Send>>;
-
-fn never() -> Pin<Box<dyn Future<Output = Hint> + Send>> {
-    Box::pin(std::future::pending())
-}
 
 /// A page that is being read, with the state after it; `None` after the last one. It is a
 /// [`StoreFuture`](crate::StoreFuture).
@@ -443,7 +443,7 @@ impl HolderPages {
 
     /// Pages that end with this error.
     pub fn failed(error: StoreError) -> Self {
-        Self(Box::pin(stream::once(std::future::ready(Err(error)))))
+        Self(Box::pin(stream::once(ready(Err(error)))))
     }
 
     /// The next page, which may be empty; `None` after the last one.
@@ -461,5 +461,115 @@ impl HolderPages {
 impl fmt::Debug for HolderPages {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("HolderPages(..)")
+    }
+}
+
+/// A hint under way: see [`Store::hint`](crate::Store::hint).
+pub type HintFuture = Pin<Box<dyn Future<Output = Hint> + Send>>;
+
+/// What a store tells a waiter without being asked.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum Hint {
+    /// The key may be free.
+    MayBeFree,
+    /// The key has been handed over to the waiter.
+    HandedOver(HandOver),
+}
+
+/// How a waiter joins a key's wait queue: see
+/// [`Store::acquire_or_enqueue`](crate::Store::acquire_or_enqueue).
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub struct Enqueue {
+    /// Since when the waiter has waited. The waiter that has waited longest is served first.
+    pub waiting_since: Instant,
+    /// The key was seen to be held just now, so that a plain attempt would most likely be wasted.
+    pub contended: bool,
+}
+
+impl Enqueue {
+    /// A waiter that has waited since then, for a key that may be free.
+    #[must_use]
+    pub const fn new(waiting_since: Instant) -> Self {
+        Self { waiting_since, contended: false }
+    }
+
+    /// Sets whether the key was seen to be held just now.
+    #[must_use]
+    pub const fn contended(mut self, contended: bool) -> Self {
+        self.contended = contended;
+        self
+    }
+}
+
+/// A waiter of the process that is about to release the key:
+/// see [`Store::release_and_hand_over`](crate::Store::release_and_hand_over).
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct NextWaiter {
+    /// The waiter's owner token.
+    pub owner: OwnerToken,
+    /// How long its lease is to last.
+    pub ttl: Duration,
+    /// Whether it wants a fencing token.
+    pub fenced: bool,
+    /// Since when it has waited, which is its rank among the waiters of all processes.
+    pub waiting_since: Instant,
+}
+
+impl NextWaiter {
+    /// A waiter that wants a lease of `ttl`, without a fencing token, and has waited since then.
+    #[must_use]
+    pub const fn new(owner: OwnerToken, ttl: Duration, waiting_since: Instant) -> Self {
+        Self { owner, ttl, fenced: false, waiting_since }
+    }
+
+    /// Sets whether the waiter wants a fencing token.
+    #[must_use]
+    pub const fn fenced(mut self, fenced: bool) -> Self {
+        self.fenced = fenced;
+        self
+    }
+}
+
+/// A lease that a release has handed over to a waiter.
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub struct HandOver {
+    /// The fencing token, if the waiter asked for one.
+    pub fence: Option<FencingToken>,
+    /// Which of the key's [permits](crate::Key::permits) the waiter has, counted from 0.
+    pub permit: usize,
+    /// A moment not later than the one at which the store's clock for the lease began to run.
+    pub since: Moment,
+    /// How long the lease lasts from then unless it is renewed.
+    pub lasts: Duration,
+    /// How long after `since` the store may give the key to the next waiter unless it has had the waiter's
+    /// [claim](crate::Store::confirm_hand_over) by then; `None` if the lease needs no claim.
+    pub claim_within: Option<Duration>,
+    /// When its holder has left it, if that was in this process.
+    pub(crate) left_at: Option<Moment>,
+}
+
+impl HandOver {
+    /// A lease without a fencing token that lasts this long from a moment that is not later than its grant.
+    #[must_use]
+    pub const fn new(since: Moment, lasts: Duration) -> Self {
+        Self { fence: None, permit: 0, since, lasts, claim_within: None, left_at: None }
+    }
+
+    /// Sets how long after `since` the store waits for the waiter's [claim](crate::Store::confirm_hand_over).
+    #[must_use]
+    pub const fn with_claim_within(mut self, claim_within: Duration) -> Self {
+        self.claim_within = Some(claim_within);
+        self
+    }
+
+    /// Adds the fencing token.
+    #[must_use]
+    pub const fn with_fence(mut self, fence: Option<FencingToken>) -> Self {
+        self.fence = fence;
+        self
     }
 }

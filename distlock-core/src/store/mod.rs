@@ -1,7 +1,6 @@
 //! Where leases live: the contract of a store, and the stores that keep it.
 //!
-//! - [`contract`] is the trait, [`hand_over`] has the types of its waiting half, [`diagnosis`]
-//!   says what its servers are like.
+//! - [`contract`] is the trait with what it is asked and answers. [`diagnosis`] says what its servers are like.
 //! - [`retry`] sends a command once more after a broken connection, for all who send commands.
 //! - [`notes`] has the maps that forget.
 //! - [`settings`] says how servers are reached and used.
@@ -9,7 +8,6 @@
 
 mod contract;
 pub(crate) mod diagnosis;
-mod hand_over;
 mod memory;
 mod notes;
 mod quorum;
@@ -18,15 +16,14 @@ pub(crate) mod redis;
 pub(crate) mod retry;
 pub(crate) mod settings;
 
-pub use contract::{Acquired, DiagnosisFuture, Done, Store, StoreFuture};
-pub use contract::{HolderPages, PageFuture};
+pub use contract::{
+    Acquired, DiagnosisFuture, Done, Enqueue, HandOver, Hint, HintFuture, HolderPages, NextWaiter,
+    PageFuture, Store, StoreFuture,
+};
 pub use diagnosis::{Check, CheckState, CheckSubject, ClockDifference, Diagnosis, Right, ServerDiagnosis};
-pub use hand_over::{Enqueue, HandOver, Hint, HintFuture, NextWaiter};
 pub use memory::MemoryStore;
 pub use quorum::QuorumStore;
-#[cfg(feature = "redis")]
-pub use redis::RedisStore;
 #[cfg(feature = "tls")]
 pub use redis::Tls;
 #[cfg(feature = "redis")]
-pub use redis::cluster::ClusterStore;
+pub use redis::{RedisStore, cluster::ClusterStore};

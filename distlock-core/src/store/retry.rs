@@ -78,12 +78,10 @@ impl<T> Resending<T> {
     }
 }
 
-/// Sends a command, and again if its connection breaks. Answers also whether it may have been executed
-/// twice.
-pub(crate) async fn send_with_retries<T>(send: impl Fn() -> StoreFuture<T>) -> (Result<T, StoreError>, bool) {
+/// Sends a command, and again if its connection breaks.
+pub(crate) async fn send_with_retries<T>(send: impl Fn() -> StoreFuture<T>) -> Result<T, StoreError> {
     let mut command = Resending::new(send());
-    let answer = poll_fn(|cx| command.poll(cx, &send)).await;
-    (answer, command.was_resent())
+    poll_fn(|cx| command.poll(cx, &send)).await
 }
 
 /// Polls a command once, for a caller that does not wait: its answer wakes nobody, and a panic is no answer.

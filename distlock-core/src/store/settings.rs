@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 #[cfg(feature = "credentials")]
-use super::redis::connect::credentials::Credentials;
+use super::redis::Credentials;
 #[cfg(feature = "tls")]
 pub(crate) use super::redis::tls::Tls;
 use crate::{

@@ -1,9 +1,7 @@
 //! The lock around each request of a tower service.
 
 use std::{
-    fmt,
-    future::Future,
-    mem,
+    fmt, mem,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},

@@ -12,8 +12,8 @@ use crate::{
     error::{LockError, StoreError, StoreErrorKind},
     store::{
         ClusterStore, QuorumStore, RedisStore, Store,
-        redis::{Endpoint, Login},
-        settings::{Role, Settings, Tls},
+        redis::Endpoint,
+        settings::{Login, Role, Settings, Tls},
     },
 };
 

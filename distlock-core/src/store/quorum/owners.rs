@@ -152,7 +152,7 @@ impl Owner {
     /// Releases the owner on one node again and again, until the node has nothing of it or the ttl is over.
     async fn see_off(self: Arc<Self>, node: usize) {
         let until = Instant::now() + self.ttl;
-        let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
+        let mut backoff = Backoff::AFTER_FAILURE;
         while Instant::now() < until {
             sleep(backoff.next_delay()).await;
             let (at, node) = (self.state.lock().at[node], &self.nodes[node]);

@@ -5,7 +5,7 @@ use std::{
     future::pending,
     pin::pin,
     sync::{
-        Arc, MutexGuard,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -68,10 +68,8 @@ impl Channel {
 
     /// Asks the server to tell of the keys that are read after `CLIENT CACHING YES`. Answers whether it does.
     async fn tracks(&self, connection: &mut (impl ConnectionLike + Send)) -> bool {
-        let ask = async {
-            let mut tracking = cmd("CLIENT");
-            tracking.arg("TRACKING").arg("ON").arg("OPTIN").exec_async(connection).await.is_ok()
-        };
+        let ask =
+            async { cmd("CLIENT").arg(("TRACKING", "ON", "OPTIN")).exec_async(connection).await.is_ok() };
         *self.tracks.get_or_init(|| ask).await
     }
 }
@@ -118,7 +116,7 @@ impl Changes {
             return pending().await;
         }
         let name = RedisKey::lock(key).to_vec();
-        let changed = Arc::clone(self.keys().entry(name.clone()).or_default());
+        let changed = Arc::clone(self.0.lock().entry(name.clone()).or_default());
         let watch = Watch { changes: self, name, changed };
         let mut changed = pin!(watch.changed.notified());
         changed.as_mut().enable();
@@ -130,26 +128,24 @@ impl Changes {
 
     /// Takes the server's message, which lists the keys that have changed, or no key if all may have changed.
     fn changed(&self, message: &[Value]) {
-        let keys = self.keys();
+        let keys = self.0.lock();
         if let [Value::Array(changed)] = message {
-            let changed = changed.iter().filter_map(|key| match key {
-                Value::BulkString(key) => keys.get(key),
-                _ => None,
-            });
-            changed.for_each(|key| key.notify_waiters());
+            for name in changed {
+                if let Value::BulkString(name) = name
+                    && let Some(key) = keys.get(name)
+                {
+                    key.notify_waiters();
+                }
+            }
         } else {
             keys.values().for_each(|key| key.notify_waiters());
         }
-    }
-
-    fn keys(&self) -> MutexGuard<'_, HashMap<Vec<u8>, Arc<Notify>>> {
-        self.0.lock()
     }
 }
 
 impl Drop for Watch<'_> {
     fn drop(&mut self) {
-        let mut keys = self.changes.keys();
+        let mut keys = self.changes.0.lock();
         // The map's own reference, and this one.
         if Arc::strong_count(&self.changed) <= 2 {
             keys.remove(&self.name);

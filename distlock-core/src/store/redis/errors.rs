@@ -1,10 +1,10 @@
 //! What a failed command means for a lock.
 
-use std::io;
+use std::{error::Error, fmt, io};
 
 use redis::{ConnectionAddr, ConnectionInfo, ErrorKind, RedisError, make_extension_error};
 
-use super::{keys::RedisKey, redirect::Redirect};
+use super::keys::RedisKey;
 pub(super) use crate::error::Denial;
 use crate::error::{
     StoreError,
@@ -246,7 +246,7 @@ const PASSING: [&str; 5] = ["OOM ", "MISCONF ", "NOREPLICAS ", "BUSY ", "UNKILLA
 fn may_pass(code: &str, details: &str) -> bool {
     // Some answers have no code of their own. Dragonfly has none for a full memory.
     let is_full = details.contains("max number of clients") || details.contains("Out of memory");
-    is_full || !FINAL.contains(&code) || PASSING.iter().any(|code| details.contains(code))
+    is_full || !FINAL.contains(&code) || contains(details, &PASSING)
 }
 
 fn from_reply(error: RedisError) -> StoreError {
@@ -255,8 +255,7 @@ fn from_reply(error: RedisError) -> StoreError {
     let Some(reply) =
         error.into_server_errors().and_then(|replies| replies.first().map(|(_, reply)| reply.clone()))
     else {
-        let passes = may_pass("ERR", &set_up);
-        let kind = if passes { Unavailable } else { Refused };
+        let kind = if may_pass("ERR", &set_up) { Unavailable } else { Refused };
         return StoreError::new(kind, format!("the server refused the connection: {set_up}"));
     };
     let details = reply.details().unwrap_or_default();
@@ -289,7 +288,7 @@ fn from_reply(error: RedisError) -> StoreError {
         _ => (Refused, &*told),
     };
     let error = StoreError::new(kind, detail);
-    if let Some(redirect) = redirect { redirect.added_to(error) } else { error }
+    if let Some(redirect) = redirect { error.with_source(redirect) } else { error }
 }
 
 /// Why a lock is not looked for on a node of a cluster.
@@ -299,6 +298,62 @@ pub(super) const NODE_OF_A_CLUSTER: &str = "the server is a node of a Redis Clus
 
 /// Why a cluster is not looked for on a server of its own.
 pub(super) const NOT_A_CLUSTER: &str = "the server is not a node of a Redis Cluster; name it by `redis://`";
+
+/// Why a server of a cluster did not do a command: the source of such a command's [`StoreError`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Redirect {
+    /// Another server has the slot.
+    Moved { slot: u16, address: String },
+    /// The slot is moving to another server, which may have the key already.
+    MayBeAt { address: String },
+    /// The slot is moving, and the command's keys are not all at one server.
+    TryAgain,
+    /// The slot is moving, and a script was stopped in its middle.
+    HalfWay,
+    /// No server has the slot, or the one that has it cannot serve yet.
+    Down,
+}
+
+impl Redirect {
+    /// What an answer's error says of the slot; `None` for any other error.
+    pub(super) fn of(code: &str, details: &str) -> Option<Self> {
+        if details.contains("non local key") || details.contains("while the cluster is down") {
+            return Some(Self::HalfWay);
+        }
+        let (slot, place) = details.split_once(' ').unwrap_or_default();
+        let address = place.split_whitespace().next().map(str::to_owned);
+        match code {
+            "MOVED" => Some(Self::Moved { slot: slot.parse().ok()?, address: address? }),
+            "ASK" => Some(Self::MayBeAt { address: address? }),
+            "TRYAGAIN" => Some(Self::TryAgain),
+            "CLUSTERDOWN" | "LOADING" | "MASTERDOWN" => Some(Self::Down),
+            _ => None,
+        }
+    }
+
+    /// The redirect that an error came from.
+    pub(super) fn behind(error: &StoreError) -> Option<&Self> {
+        error.cause()
+    }
+}
+
+/// The server's own words.
+impl fmt::Display for Redirect {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Moved { slot, address } => {
+                write!(f, "MOVED {slot}")?;
+                write!(f, " {address}")
+            }
+            Self::MayBeAt { address } => write!(f, "ASK {address}"),
+            Self::TryAgain => f.write_str("TRYAGAIN"),
+            Self::HalfWay => f.write_str("half-way"),
+            Self::Down => f.write_str("CLUSTERDOWN"),
+        }
+    }
+}
+
+impl Error for Redirect {}
 
 #[cfg(test)]
 mod tests {
@@ -352,6 +407,24 @@ mod tests {
         }
         for error in ["ERR ..", "on @user_script:3.", "on @user_script:0.", "on @user_script:99."] {
             assert_eq!(command_at(error, script), None, "{error}");
+        }
+    }
+
+    #[test]
+    fn a_redirect_is_known_by_its_code_and_a_stopped_script_by_its_text() {
+        let moved = Redirect::Moved { slot: 3999, address: "::1:6381".to_owned() };
+        let half_way =
+            "Script attempted to access a non local key in a cluster node script: 1, on @user_script:1.";
+        for (code, details, redirect) in [
+            ("MOVED", "3999 ::1:6381", Some(moved)),
+            ("ASK", "1 host:7", Some(Redirect::MayBeAt { address: "host:7".to_owned() })),
+            ("ASK", "1", None),
+            ("TRYAGAIN", "Multiple keys request during rehashing of slot", Some(Redirect::TryAgain)),
+            ("CLUSTERDOWN", "Hash slot not served", Some(Redirect::Down)),
+            ("ERR", half_way, Some(Redirect::HalfWay)),
+            ("ERR", "unknown command", None),
+        ] {
+            assert_eq!(Redirect::of(code, details), redirect, "{code} {details}");
         }
     }
 }

@@ -9,7 +9,7 @@
 //!   may grant.
 //! - [`waiters`] are the owners that wait in queues. [`channel`] is what the server tells them.
 //! - [`script`] has the Lua, [`keys`] the names of a lock's keys, and `tls` certificates of the user's own. [`errors`]
-//!   says what a failure means, and [`redirect`] what a cluster's server answers.
+//!   says what a failure means, and what a cluster's server answers.
 
 use std::{future::pending, marker::PhantomData, sync::Arc, time::Duration};
 
@@ -153,7 +153,6 @@ mod holders;
 mod keys;
 mod link;
 mod queue;
-mod redirect;
 mod script;
 #[cfg(feature = "tls")]
 pub(crate) mod tls;
@@ -164,9 +163,9 @@ use check::{Gate, Server};
 use commands::Wish;
 #[cfg(feature = "credentials")]
 pub(crate) use connect::credentials::Credentials;
-pub(crate) use connect::endpoint::{Endpoint, Login};
+pub(crate) use connect::endpoint::Endpoint;
 use connect::{
-    route::Route,
+    Route,
     single::{Connections, Connector, PerRuntimeConnection},
     wire::Connection,
 };

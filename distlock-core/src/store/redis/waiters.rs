@@ -6,7 +6,7 @@
 use std::{
     future::pending,
     sync::{
-        Arc, MutexGuard, OnceLock,
+        Arc, OnceLock,
         atomic::{AtomicUsize, Ordering},
     },
     time::Duration,
@@ -67,12 +67,6 @@ struct Waiter {
     _counted: Counted<{ seam::REGISTRATIONS }>,
 }
 
-impl Waiter {
-    fn polls(&mut self) -> bool {
-        matches!(self.state, State::Polls(_))
-    }
-}
-
 enum State {
     Waits,
     Polls(Backoff),
@@ -90,10 +84,7 @@ impl Waiters {
         let _ = self.release_unwanted.set(Box::new(move |key, owner| {
             let store = Arc::clone(&store);
             let released = async move {
-                let (until, mut pauses) = (
-                    Instant::now() + UNWANTED_FOR,
-                    Backoff::new(Duration::from_millis(10), Duration::from_secs(1)),
-                );
+                let (until, mut pauses) = (Instant::now() + UNWANTED_FOR, Backoff::AFTER_FAILURE);
                 while let Some(store) = store() {
                     if store.release(&key, &owner).await.is_ok() || Instant::now() >= until {
                         return;
@@ -118,7 +109,7 @@ impl Waiters {
         entry: Option<String>,
         channel: &Arc<str>,
     ) -> Vec<String> {
-        let mut known = self.known();
+        let mut known = self.known.lock();
         let waiter = known.entry(*owner).or_insert_with(|| Waiter {
             ttl,
             entries: Vec::new(),
@@ -185,7 +176,7 @@ impl Waiters {
         if self.number.load(Ordering::Acquire) == 0 {
             return None;
         }
-        let mut known = self.known();
+        let mut known = self.known.lock();
         let waiter = known.remove(owner)?;
         self.number.store(known.len(), Ordering::Release);
         Some(waiter.entries)
@@ -225,7 +216,7 @@ impl Waiters {
         granted: &Acquired,
         left_at: Option<Moment>,
     ) {
-        let mut known = self.known();
+        let mut known = self.known.lock();
         let Some(waiter) = known.get_mut(owner) else {
             drop(known);
             if let Some(release) = self.release_unwanted.get() {
@@ -237,8 +228,8 @@ impl Waiters {
             return;
         }
         if let (Some(since), &Acquired::Granted { fence, permit }) = (left_at.or(waiter.asked), granted) {
-            let lease = HandOver { fence, permit, ..HandOver::new(since, waiter.ttl) };
-            waiter.state = State::Told(lease.left_at(left_at));
+            waiter.state =
+                State::Told(HandOver { fence, permit, left_at, ..HandOver::new(since, waiter.ttl) });
         }
         waiter.wake.notify_one();
     }
@@ -256,7 +247,7 @@ impl Waiters {
 
     /// Makes the owners ask that are told over this channel; `None` stands for all.
     pub(super) fn wake(&self, channel: Option<&str>) {
-        for waiter in self.known().values() {
+        for waiter in self.known.lock().values() {
             if channel.is_none_or(|channel| *waiter.channel == *channel) {
                 waiter.wake.notify_one();
             }
@@ -267,8 +258,7 @@ impl Waiters {
     pub(super) fn hint(self: &Arc<Self>, owner: OwnerToken) -> HintFuture {
         let waiters = Arc::clone(self);
         Box::pin(async move {
-            let mut has_slept = false;
-            while !has_slept {
+            loop {
                 let listen = |waiter: &mut Waiter| {
                     let pause = if let State::Polls(pauses) = &mut waiter.state {
                         Some(pauses.next_delay())
@@ -278,11 +268,15 @@ impl Waiters {
                     (Arc::clone(&waiter.wake), pause)
                 };
                 let Some((wake, pause)) = waiters.change(&owner, listen) else { return pending().await };
-                match pause {
-                    Some(pause) => sleep(pause).await,
-                    None => wake.notified().await,
+                if let Some(pause) = pause {
+                    sleep(pause).await;
+                    break;
                 }
-                has_slept = pause.is_some() || !waiters.change(&owner, Waiter::polls).unwrap_or(false);
+                wake.notified().await;
+                // One that was woken to poll pauses first.
+                if waiters.change(&owner, |waiter| matches!(waiter.state, State::Polls(_))) != Some(true) {
+                    break;
+                }
             }
             let told = waiters.change(&owner, |waiter| match waiter.state {
                 State::Told(hand_over) => {
@@ -301,11 +295,7 @@ impl Waiters {
         if self.number.load(Ordering::Acquire) == 0 {
             return None;
         }
-        self.known().get_mut(owner).map(change)
-    }
-
-    fn known(&self) -> MutexGuard<'_, HashMap<OwnerToken, Waiter>> {
-        self.known.lock()
+        self.known.lock().get_mut(owner).map(change)
     }
 }
 

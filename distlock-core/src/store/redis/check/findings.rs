@@ -3,10 +3,7 @@
 use std::collections::HashMap;
 
 use super::{
-    super::{
-        errors::{Denial, NODE_OF_A_CLUSTER, NOT_A_CLUSTER},
-        redirect::Redirect,
-    },
+    super::errors::{Denial, NODE_OF_A_CLUSTER, NOT_A_CLUSTER, Redirect},
     questions::{Answers, Question, commands_in_scripts},
 };
 use crate::store::{Check, CheckState, CheckSubject, Right, ServerDiagnosis, settings::Settings};

@@ -17,8 +17,7 @@ use redis::aio::ConnectionLike;
 use super::{
     channel::Channel,
     embargo::tells_start,
-    errors::{NODE_OF_A_CLUSTER, classify, closes_at_once},
-    redirect::Redirect,
+    errors::{NODE_OF_A_CLUSTER, Redirect, classify, closes_at_once},
     script::Abilities,
 };
 use crate::{

@@ -171,9 +171,7 @@ impl Question {
             // Of a lock that nobody holds.
             Self::Release => &["EVAL", Script::Release.code(), "1", name, "no owner"],
         };
-        let mut command = Cmd::new();
-        command.arg(words);
-        command
+        Cmd::new().arg(words).take()
     }
 }
 

@@ -1,8 +1,7 @@
 //! Leases on a Redis or Valkey Cluster: one store of a single server for each primary, and a slot map.
 //!
 //! From the bottom up: [`topology`] asks which server has which slot, [`slots`] keeps the answer, and [`servers`]
-//! brings it up to date. [`routing`] sends a command to the server of its key, and follows the key. [`listing`]
-//! lists the holders of all servers.
+//! brings it up to date. [`routing`] sends a command to the server of its key, and follows the key.
 //!
 //! A waiter is told of hand-overs by the primary of its key, over the connection by which it has asked there.
 //! If a slot gets another server, the waiters ask again, and keep their times of arrival. While a slot moves key
@@ -13,7 +12,6 @@ use std::{sync::Arc, time::Duration};
 use futures_util::future::join_all;
 use tokio::time::{Instant, timeout};
 
-mod listing;
 mod routing;
 mod servers;
 mod slots;
@@ -78,7 +76,7 @@ impl ClusterStore {
         }
         let servers = Arc::new(Servers::new(seeds, settings));
         let weak = Arc::downgrade(&servers);
-        servers.waiters().release_unwanted_by(move || weak.upgrade().map(|servers| Self { servers }));
+        servers.slots.waiters.release_unwanted_by(move || weak.upgrade().map(|servers| Self { servers }));
         Ok(Self { servers })
     }
 
@@ -120,7 +118,7 @@ impl ClusterStore {
     }
 
     fn waiters(&self) -> &Arc<Waiters> {
-        self.servers.waiters()
+        &self.servers.slots.waiters
     }
 }
 
@@ -155,7 +153,27 @@ impl Store for ClusterStore {
         })
     }
 
+    /// Lists one server after the other. A key whose slot moves meanwhile may be missing, or come twice.
     fn list(&self, namespace: &str, prefix: &str) -> HolderPages {
-        listing::list(&self.servers, namespace, prefix)
+        let asked = (Arc::clone(&self.servers), namespace.to_owned(), prefix.to_owned());
+        // The state is what each server has left to list; `None` before the first page.
+        HolderPages::new(None, move |lists: Option<Vec<HolderPages>>| {
+            let (servers, namespace, prefix) = asked.clone();
+            Box::pin(async move {
+                let mut lists = if let Some(lists) = lists {
+                    lists
+                } else {
+                    servers.refresh(None).await?;
+                    servers.slots.nodes().iter().map(|node| node.store.list(&namespace, &prefix)).collect()
+                };
+                while let Some(pages) = lists.last_mut() {
+                    if let Some(page) = pages.next_page().await? {
+                        return Ok(Some((page, Some(lists))));
+                    }
+                    lists.pop();
+                }
+                Ok(None)
+            })
+        })
     }
 }

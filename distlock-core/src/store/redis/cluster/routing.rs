@@ -15,7 +15,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    super::{RedisStore, link::Form, redirect::Redirect},
+    super::{RedisStore, errors::Redirect, link::Form},
     servers::{Servers, look_for_failover, refresh_soon},
     slots::Node,
 };
@@ -159,7 +159,7 @@ struct Tries {
 impl Tries {
     fn new(servers: &Servers) -> Self {
         let pauses = Backoff::new(Duration::from_millis(4), Duration::from_millis(32)).with_jitter(0.5);
-        Self { redirects: 0, until: None, patience: PATIENCE.min(servers.response_timeout()), pauses }
+        Self { redirects: 0, until: None, patience: PATIENCE.min(servers.settings.response_timeout), pauses }
     }
 
     /// Called when the command is to be sent to another server.

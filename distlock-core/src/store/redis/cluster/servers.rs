@@ -14,7 +14,6 @@ use super::{
     super::{
         RedisStore,
         connect::endpoint::{Endpoint, Place},
-        waiters::Waiters,
     },
     slots::{Node, SlotMap},
     topology,
@@ -41,7 +40,7 @@ pub(super) struct Servers {
     pub(super) slots: SlotMap,
     /// The servers that the caller named. At least one.
     seeds: Vec<Endpoint>,
-    settings: Settings,
+    pub(super) settings: Settings,
     questions: Arc<PerRuntime<Arc<Question>>>,
 }
 
@@ -57,16 +56,6 @@ struct Question {
 impl Servers {
     pub(super) fn new(seeds: Vec<Endpoint>, settings: Settings) -> Self {
         Self { slots: SlotMap::default(), seeds, settings, questions: Arc::default() }
-    }
-
-    /// The waiters at all servers.
-    pub(super) fn waiters(&self) -> &Arc<Waiters> {
-        &self.slots.waiters
-    }
-
-    /// The longest that a command is sent again for.
-    pub(super) fn response_timeout(&self) -> Duration {
-        self.settings.response_timeout
     }
 
     /// The server at an address of a redirect, `host:port`. A host that is not said is that of the server
@@ -88,7 +77,7 @@ impl Servers {
     fn make_node(&self, place: &Place, slot: u16) -> Arc<Node> {
         let endpoint = self.seeds[0].of_node(place);
         let settings = self.settings.of(Role::ClusterNode { slot });
-        let store = RedisStore::with_waiters(endpoint, settings, Arc::clone(self.waiters()));
+        let store = RedisStore::with_waiters(endpoint, settings, Arc::clone(&self.slots.waiters));
         Arc::new(Node { store, place: place.clone() })
     }
 

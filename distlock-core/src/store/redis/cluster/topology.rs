@@ -11,8 +11,10 @@ use super::super::{
     connect::endpoint::{Endpoint, Place},
     errors::{Denial, NOT_A_CLUSTER, while_connecting, words_of},
 };
-use crate::error::{StoreError, StoreErrorKind};
-use crate::store::settings::Settings;
+use crate::{
+    error::{StoreError, StoreErrorKind},
+    store::settings::Settings,
+};
 
 /// How long after one server the next one is asked, too.
 const NEXT_AFTER: Duration = Duration::from_millis(50);

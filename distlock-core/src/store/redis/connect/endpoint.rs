@@ -7,8 +7,10 @@ use redis::{
 };
 
 use super::Way;
-pub(crate) use crate::store::settings::Login;
-use crate::{error::LockError, store::settings::Settings};
+use crate::{
+    error::LockError,
+    store::settings::{Login, Settings},
+};
 
 /// The host and port of a server.
 pub(crate) type Place = (String, u16);

@@ -2,12 +2,12 @@
 //!
 //! From the bottom up:
 //! - A [`Way`] makes every connection. `credentials` are user names and passwords that change.
-//! - [`endpoint`] says how a server is reached, and `sentinel` where a service has its primary. [`route`] is
+//! - [`endpoint`] says how a server is reached, and `sentinel` where a service has its primary. A [`Route`] is
 //!   the way by both.
 //! - [`pool`] has connections that may be blocked. [`wire`] sends commands over a connection.
 //! - [`single`] has the connections of a store: one for each runtime, or the caller's own.
 
-use std::{net::IpAddr, time::Duration};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use redis::{
     AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, ErrorKind, ProtocolVersion,
@@ -18,14 +18,17 @@ use redis::{
 };
 use tokio::runtime::Handle;
 
+use self::{
+    endpoint::{Endpoint, Place},
+    sentinel::{Sentinels, SwitchListener},
+};
 use super::errors::{Denial, closed, hung_up, is_answer, words_of};
-use crate::seam;
+use crate::{error::StoreError, seam, store::settings::Settings};
 
 #[cfg(feature = "credentials")]
 pub(crate) mod credentials;
 pub(super) mod endpoint;
 pub(super) mod pool;
-pub(super) mod route;
 mod sentinel;
 pub(super) mod single;
 pub(super) mod wire;
@@ -158,5 +161,40 @@ fn is_on_this_host(address: &ConnectionAddr) -> bool {
             host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
         }
         _ => true,
+    }
+}
+
+/// How a store's connections find its server.
+pub(super) struct Route {
+    endpoint: Endpoint,
+    settings: Arc<Settings>,
+    sentinels: Option<Arc<Sentinels>>,
+}
+
+impl Route {
+    pub(super) fn new(endpoint: Endpoint, settings: Arc<Settings>) -> Self {
+        let sentinels = endpoint.sentinels.as_ref();
+        let sentinels = sentinels.map(|(service, all)| Sentinels::new(service, all, &settings).into());
+        Self { endpoint, settings, sentinels }
+    }
+
+    /// Where the server is now, and its place if sentinels have named it: it may be a replica then.
+    ///
+    /// # Errors
+    /// Only errors that say that nothing was sent.
+    async fn way(&self) -> Result<(Way, Option<Place>), StoreError> {
+        let Some(sentinels) = &self.sentinels else { return Ok((self.endpoint.way(&self.settings), None)) };
+        let place = sentinels.primary().await.map_err(StoreError::before_sending)?;
+        Ok((self.endpoint.of_node(&place).way(&self.settings), Some(place)))
+    }
+
+    /// Calls `give_up` when the sentinels name another primary than this one, on the current runtime. The
+    /// drop of what it gives back ends that.
+    fn on_switch(
+        &self,
+        primary: Option<Place>,
+        give_up: impl FnOnce() + Send + 'static,
+    ) -> Option<SwitchListener> {
+        Some(self.sentinels.as_ref()?.on_switch(primary?, give_up))
     }
 }

@@ -1,6 +1,6 @@
 //! Connections that are used by one task at a time, because a command may block them.
 
-use std::{sync::MutexGuard, time::Duration};
+use std::time::Duration;
 
 use redis::{aio::MultiplexedConnection, cmd};
 use tokio::{
@@ -66,9 +66,9 @@ impl Pool {
         };
         let answer = commands(connection.clone()).await;
         if answer.as_ref().is_err_and(breaks_connection) {
-            self.idle().clear();
+            self.idle.lock().clear();
         } else {
-            self.idle().push((connection, Instant::now()));
+            self.idle.lock().push((connection, Instant::now()));
         }
         answer
     }
@@ -76,18 +76,14 @@ impl Pool {
     /// A connection that nobody uses and that still leads to the server. If the latest one does not, the
     /// others are given up as well: they have been silent for longer.
     async fn idle_connection(&self, patience: Duration) -> Option<MultiplexedConnection> {
-        let (mut connection, since) = self.idle().pop()?;
+        let (mut connection, since) = self.idle.lock().pop()?;
         if since.elapsed() >= PROVEN_FOR {
             let answer = timeout(patience, cmd("PING").exec_async(&mut connection)).await;
             if !answer.is_ok_and(|answer| answer.is_ok()) {
-                self.idle().clear();
+                self.idle.lock().clear();
                 return None;
             }
         }
         Some(connection)
-    }
-
-    fn idle(&self) -> MutexGuard<'_, Vec<(MultiplexedConnection, Instant)>> {
-        self.idle.lock()
     }
 }

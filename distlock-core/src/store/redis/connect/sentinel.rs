@@ -154,8 +154,11 @@ impl Sentinel {
     async fn primary_of(&self, service: &str) -> Result<Place, StoreError> {
         let answer = async {
             let mut connection = self.way.connect().await?;
-            let mut question = redis::cmd("SENTINEL");
-            question.arg("GET-MASTER-ADDR-BY-NAME").arg(service).query_async(&mut connection).await
+            redis::cmd("SENTINEL")
+                .arg("GET-MASTER-ADDR-BY-NAME")
+                .arg(service)
+                .query_async(&mut connection)
+                .await
         };
         match answer.await {
             Ok(Some(place)) => Ok(place),

@@ -19,9 +19,8 @@ use super::{
         embargo::LastStart,
         errors::{hung_up, while_connecting},
     },
-    Way, is_about_hello,
+    Route, Way, is_about_hello,
     pool::Pool,
-    route::Route,
     wire::{Connection, Silence, Wire},
 };
 use crate::{

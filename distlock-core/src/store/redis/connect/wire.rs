@@ -35,8 +35,8 @@ use super::{
         errors::{classify, closed, closed_before, hung_up, is_answer},
         script::millis,
     },
+    Route,
     pool::{PROVEN_FOR, Pool},
-    route::Route,
     sentinel::SwitchListener,
 };
 use crate::error::StoreError;
