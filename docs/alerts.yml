@@ -5,6 +5,7 @@
 groups:
   - name: distlock
     rules:
+      # Leave out the template of a leader whose terms end by `max_hold`.
       - alert: DistlockLockLost
         expr: |
           sum by (template, reason) (

@@ -161,7 +161,7 @@ pub(crate) struct ListOptions {
 
 /// Shows who holds a key
 ///
-/// The status is 1 if the key is free.
+/// The status is 1 if the key is free, even if its work is done.
 #[derive(Debug, Args)]
 pub(crate) struct WhoOptions {
     /// The key
