@@ -1,5 +1,5 @@
-//! What std and tokio lack: a mutex that stays usable after a panic, a count that can be waited for, work that a drop
-//! does, and a future that is made in its box.
+//! What std and tokio lack: a mutex that stays usable after a panic, a count that can be waited for, work
+//! that a drop does, and a future that is made in its box.
 
 use std::{
     pin::Pin,
@@ -45,8 +45,8 @@ impl Count {
     }
 
     pub(crate) fn end(&self) {
-        // These operations have one order for all threads. So either this thread sees that a task waits, or that
-        // task sees the new number.
+        // These operations have one order for all threads. So either this thread sees that a task waits, or
+        // that task sees the new number.
         if self.number.fetch_sub(1, SeqCst) == 1 && self.is_awaited.load(SeqCst) {
             self.none.notify_waiters();
         }
@@ -71,7 +71,8 @@ impl Count {
     }
 }
 
-/// Calls a function when it is dropped: at the end of its scope, or with a future that is dropped where it stands.
+/// Calls a function when it is dropped: at the end of its scope, or with a future that is dropped where it
+/// stands.
 pub(crate) struct OnDrop<F: FnMut()>(pub(crate) F);
 
 impl<F: FnMut()> Drop for OnDrop<F> {
@@ -82,8 +83,8 @@ impl<F: FnMut()> Drop for OnDrop<F> {
 
 /// Allocates a future's place, and makes the future there.
 ///
-/// `Box::pin` is given a future that was made on the stack, and copies all of it. Here the compiler writes only what
-/// the future begins with, since nothing can fail between the allocation and the future.
+/// `Box::pin` is given a future that was made on the stack, and copies all of it. Here the compiler writes
+/// only what the future begins with, since nothing can fail between the allocation and the future.
 #[inline]
 pub(crate) fn pinned<F: Future>(make: impl FnOnce() -> F) -> Pin<Box<F>> {
     let place = Box::new_uninit();

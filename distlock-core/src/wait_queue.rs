@@ -5,20 +5,21 @@
 //! processes do. A runtime may stand still, so no runtime depends on a task of another.
 //!
 //! # How it works
-//! - The contender has the *turn*, and passes it on by a `Notify` when it leaves. That serves waiters in their
-//!   order, and one that is dropped with the notification passes it to the next.
-//! - Most keys are free, and wanted by one call. So the first call only puts its key into the map. The queue is made
-//!   by whoever needs it first, with that call as its one waiter, which has the turn.
+//! - The contender has the *turn*, and passes it on by a `Notify` when it leaves. That serves waiters in
+//!   their order, and one that is dropped with the notification passes it to the next.
+//! - Most keys are free, and wanted by one call. So the first call only puts its key into the map. The queue
+//!   is made by whoever needs it first, with that call as its one waiter, which has the turn.
 //! - [`QueueState`] has everything that a contender must know from the previous one, and from the holder.
 //! - A queue lives as long as it has waiters. They are counted under the lock of the map, so that no waiter
 //!   joins a queue that is being removed.
 //!
 //! # Why nothing is lost
 //! - `released` and `wake` keep one notification each until the contender listens. A release between the
-//!   contender's attempt and its sleep is not missed. A hand-over by the store stays registered until a hint takes it.
-//! - A contender that gives up leaves its conversation in the queue. The next contender goes on with it. The last
-//!   waiter to leave removes the queue first, under the lock, and only then takes the conversation out: at that time
-//!   no other waiter can come to it or leave another.
+//!   contender's attempt and its sleep is not missed. A hand-over by the store stays registered until a hint
+//!   takes it.
+//! - A contender that gives up leaves its conversation in the queue. The next contender goes on with it. The
+//!   last waiter to leave removes the queue first, under the lock, and only then takes the conversation out:
+//!   at that time no other waiter can come to it or leave another.
 
 use std::{
     collections::hash_map::Entry,
@@ -47,8 +48,8 @@ use crate::{
 /// to be served too.
 const LOCAL_HAND_OVERS_IN_A_ROW: u32 = 16;
 
-/// How often a contender asks that is in the store's queue. Each question also shows that it has not gone. That is
-/// the bound for every message that was lost.
+/// How often a contender asks that is in the store's queue. Each question also shows that it has not gone.
+/// That is the bound for every message that was lost.
 const ASK_EVERY: Duration = Duration::from_millis(1200);
 
 /// The delays between attempts where the store tells nothing.
@@ -66,8 +67,8 @@ pub(crate) struct WaitQueues {
     number: AtomicUsize,
 }
 
-/// A key, and how many may hold it. Callers who do not agree on that wait in queues of their own, so that none is given
-/// a permit that it does not know.
+/// A key, and how many may hold it. Callers who do not agree on that wait in queues of their own, so that
+/// none is given a permit that it does not know.
 type Name = (Key, usize);
 
 fn name(key: &Key) -> Name {
@@ -83,7 +84,8 @@ pub(crate) struct WaitQueue {
     pub(crate) turn: Notify,
     /// Notified when this runtime has released the key.
     pub(crate) released: Notify,
-    /// Notified when a lease was left to the contender, or when it has to ask the store even if it is queued there.
+    /// Notified when a lease was left to the contender, or when it has to ask the store even if it is queued
+    /// there.
     pub(crate) wake: Notify,
     pub(crate) state: Mutex<QueueState>,
     _counted: Counted<{ seam::WAIT_QUEUES }>,
@@ -96,19 +98,20 @@ pub(crate) struct QueueState {
     pub(crate) left: Option<Box<Conversation>>,
     /// The store's latest answer that the key is held, and when it came.
     busy: Option<(SeenHolder, Instant)>,
-    /// When the next attempt is due, and the delays after that; `None` means at once. The queue has it, so that
-    /// waiters that give up one by one ask no more often than one waiter.
+    /// When the next attempt is due, and the delays after that; `None` means at once. The queue has it, so
+    /// that waiters that give up one by one ask no more often than one waiter.
     pub(crate) retry: Option<(Instant, Backoff)>,
     /// A contender of this queue was queued or registered at the store.
     pub(crate) was_queued: bool,
-    /// A task of this runtime was granted the key while others waited, and has not released it. A key that is kept
-    /// for `at_least` counts as held.
+    /// A task of this runtime was granted the key while others waited, and has not released it. A key that is
+    /// kept for `at_least` counts as held.
     pub(crate) held_here: bool,
     /// The contender, while a release of this runtime may name it to the store.
     pub(crate) next: Option<NextWaiter>,
     /// The ttl of a contender that takes a lease of this runtime over as it is.
     pub(crate) accepts_local_hand_over: Option<Duration>,
-    /// A lease that was left to that contender. Its owner stays the same, so for the store nothing has changed.
+    /// A lease that was left to that contender. Its owner stays the same, so for the store nothing has
+    /// changed.
     pub(crate) local_hand_over: Option<Box<(OwnerToken, HandOver)>>,
     /// How many leases in a row were handed over locally.
     local_hand_overs: u32,
@@ -130,14 +133,14 @@ pub(crate) struct Conversation {
     pub(crate) fenced: bool,
     /// When its first contender began to wait.
     pub(crate) waiting_since: Instant,
-    /// When a contender that the store has promised a message asks all the same: the message may be lost. With
-    /// `None`, the queue's [`retry`](QueueState::retry) decides.
+    /// When a contender that the store has promised a message asks all the same: the message may be lost.
+    /// With `None`, the queue's [`retry`](QueueState::retry) decides.
     pub(crate) ask_at: Option<Instant>,
 }
 
 impl WaitQueues {
-    /// Joins the end of the key's queue, until [`leave`](Self::leave). Returns `None` to the first call, which has
-    /// the turn.
+    /// Joins the end of the key's queue, until [`leave`](Self::leave). Returns `None` to the first call,
+    /// which has the turn.
     pub(crate) fn join(&self, key: &Key) -> Option<Arc<WaitQueue>> {
         match self.queues.lock().entry(name(key)) {
             Entry::Vacant(entry) => {
@@ -203,7 +206,8 @@ impl WaitQueues {
 }
 
 impl WaitQueue {
-    /// Whether the store has a queue for the key, and the waiter behind this runtime's holder has yet to take its turn.
+    /// Whether the store has a queue for the key, and the waiter behind this runtime's holder has yet to take
+    /// its turn.
     pub(crate) fn awaits_contender(&self) -> bool {
         let state = self.state.lock();
         state.was_queued && state.held_here && state.next.is_none()
@@ -218,8 +222,8 @@ impl WaitQueue {
 
     /// Hands a lease to the contender, without a command to the store.
     ///
-    /// Returns false if no contender takes this lease as it is, or if waiters of other processes have to be served
-    /// first.
+    /// Returns false if no contender takes this lease as it is, or if waiters of other processes have to be
+    /// served first.
     pub(crate) fn hand_over_locally(&self, lease: &Lease, now: Moment) -> bool {
         let mut state = self.state.lock();
         if state.accepts_local_hand_over != Some(lease.options.ttl)
@@ -266,7 +270,8 @@ impl QueueState {
         *at = asked + delays.next_delay();
     }
 
-    /// Notes what the store answered about the holder's lease, which may lapse before the next attempt is due.
+    /// Notes what the store answered about the holder's lease, which may lapse before the next attempt is
+    /// due.
     pub(crate) fn note_holder(&mut self, seen: SeenHolder, now: Instant) {
         self.busy = Some((seen, now));
         self.retry = self.retry.take().map(|(at, delays)| (self.at_the_latest(at), delays));

@@ -1,7 +1,8 @@
-//! How a guard ends. Each way makes a [`Leaving`] for each key, whose drop leaves to the keeper what is not done.
+//! How a guard ends. Each way makes a [`Leaving`] for each key, whose drop leaves to the keeper what is not
+//! done.
 //!
-//! The ways differ in how long they poll it: a release until its answer, a release in the background once, which
-//! sends it, and the guard's drop not at all.
+//! The ways differ in how long they poll it: a release until its answer, a release in the background once,
+//! which sends it, and the guard's drop not at all.
 
 use std::{
     future::poll_fn,
@@ -40,8 +41,8 @@ impl LockGuard {
     ///
     /// # Cancel safety
     /// If the future is dropped, the release goes on in the background. The key is free when the server has
-    /// answered it, and after the ttl at the latest. With [`once`](crate::LockRequest::once), the work may then
-    /// not be noted as done.
+    /// answered it, and after the ttl at the latest. With [`once`](crate::LockRequest::once), the work may
+    /// then not be noted as done.
     ///
     /// # Examples
     /// ```
@@ -77,7 +78,8 @@ impl LockGuard {
             return Ok(());
         }
         if leaving.queue.as_deref().is_some_and(WaitQueue::awaits_contender) {
-            // After a body without an await the next waiter has not run yet. Named by this release, it need not ask.
+            // After a body without an await the next waiter has not run yet. Named by this release, it need
+            // not ask.
             tokio::task::yield_now().await;
         }
         let answer = poll_fn(|cx| leaving.poll(cx)).await;
@@ -100,8 +102,8 @@ impl LockGuard {
     async fn finish_key(&self) {
         let (lease, now) = (&self.lease, Moment::now());
         if !matches!(lease.status(now), Ok(()) | Err(LostReason::MaxHold)) {
-            // A lease that ran out is left to the keeper: no caller is to wait for a server that may well be the
-            // reason.
+            // A lease that ran out is left to the keeper: no caller is to wait for a server that may well be
+            // the reason.
             self.leave_to_keeper();
         } else if lease.options.release == Release::Background {
             self.release_in_background(now);
@@ -122,7 +124,8 @@ impl LockGuard {
         self.guards().for_each(|guard| guard.release_in_background(Moment::now()));
     }
 
-    /// Sends the release in this task, so that no later command overtakes it, and leaves its answer to the keeper.
+    /// Sends the release in this task, so that no later command overtakes it, and leaves its answer to the
+    /// keeper.
     fn release_in_background(&self, now: Moment) {
         let mut leaving = Leaving::new(self, now);
         if leaving.life.has_key()
@@ -177,7 +180,8 @@ struct Leaving<'a> {
 }
 
 impl<'a> Leaving<'a> {
-    /// Ends the renewals. A waiter of this runtime may take the lease as it is, which leaves nothing to release.
+    /// Ends the renewals. A waiter of this runtime may take the lease as it is, which leaves nothing to
+    /// release.
     fn new(guard: &'a LockGuard, ended: Moment) -> Self {
         let LockGuard { lease, keeper, has_left, .. } = guard;
         has_left.store(true, Ordering::Relaxed);

@@ -1,4 +1,5 @@
-//! What a server tells a connection without being asked: that a waiter has its key, and that a key has changed.
+//! What a server tells a connection without being asked: that a waiter has its key, and that a key has
+//! changed.
 
 use std::{
     collections::HashMap,
@@ -25,8 +26,8 @@ use crate::{error::StoreError, key::Key, seam, sync::Mutex};
 /// Commands and messages come over one connection, and the server works in order. So a hand-over that is read
 /// after an answer happened after that answer's command was sent.
 pub(crate) struct Channel {
-    /// The pub/sub channel. A connection that replaces this one has another, so that a message cannot come over
-    /// the wrong one.
+    /// The pub/sub channel. A connection that replaces this one has another, so that a message cannot come
+    /// over the wrong one.
     pub(super) name: Arc<str>,
     /// SUBSCRIBE was sent. Set by the first waiter, cleared if the server refuses it.
     is_subscribed: AtomicBool,
@@ -108,9 +109,11 @@ struct Watch<'a> {
 }
 
 impl Changes {
-    /// Ends when a key that is held has changed; never for a key that is free, and where the server does not tell.
+    /// Ends when a key that is held has changed; never for a key that is free, and where the server does not
+    /// tell.
     ///
-    /// The server tells also of a lease that lapsed and of holders that other programs set. Nothing is left there.
+    /// The server tells also of a lease that lapsed and of holders that other programs set. Nothing is left
+    /// there.
     pub(super) async fn of(&self, key: &Key, channel: &Channel, mut connection: impl ConnectionLike + Send) {
         if !channel.tracks(&mut connection).await {
             return pending().await;

@@ -34,8 +34,8 @@ pub(super) type Note = (Duration, String);
 impl Link {
     /// Takes the lock if it is free, or reads its holder.
     ///
-    /// A key that is held costs a second round trip. If a refusal is to be expected, all goes in one, at the price of
-    /// two more commands if the key is free.
+    /// A key that is held costs a second round trip. If a refusal is to be expected, all goes in one, at the
+    /// price of two more commands if the key is free.
     pub(super) async fn take(&self, wish: Wish) -> Result<Acquired> {
         if wish.fenced {
             return Ok(self.take_fenced(wish, None).await?.0);
@@ -77,8 +77,8 @@ impl Link {
         set
     }
 
-    /// Takes the lock if it is free, and draws a fencing token: at the `proposal` on a node of a quorum. Returns also
-    /// whether it was free.
+    /// Takes the lock if it is free, and draws a fencing token: at the `proposal` on a node of a quorum.
+    /// Returns also whether it was free.
     pub(super) async fn take_fenced(
         &self,
         Wish { owner, ttl, .. }: Wish,
@@ -135,8 +135,8 @@ impl Link {
 
     /// Renews a lease, and waits for the replicas that must have it.
     ///
-    /// `WAIT` counts up to the last write of its own connection, and blocks that connection. So both go over a
-    /// connection of the pool.
+    /// `WAIT` counts up to the last write of its own connection, and blocks that connection. So both go over
+    /// a connection of the pool.
     pub(super) async fn renew(self, owner: OwnerToken, ttl: Duration, done: Option<Note>) -> Result<bool> {
         let Some(pool) = &self.connection.pool else { return self.extend(owner, ttl, done).await };
         Box::pin(pool.with_connection(self.store.settings.response_timeout, |lent| async {
@@ -147,8 +147,8 @@ impl Link {
         .await
     }
 
-    /// Lets the owner's lease last for the ttl from now: by a script, or by `SET .. IFEQ` where scripts are refused and
-    /// the server has it (Valkey 8.1, Redis 8.4). Notes that its work is done, if it is.
+    /// Lets the owner's lease last for the ttl from now: by a script, or by `SET .. IFEQ` where scripts are
+    /// refused and the server has it (Valkey 8.1, Redis 8.4). Notes that its work is done, if it is.
     async fn extend(&self, owner: OwnerToken, ttl: Duration, done: Option<Note>) -> Result<bool> {
         let note = done
             .map(|(lasts, result)| (format!("{}\n{result}", owner.encode(&mut [0; _])), "PX", millis(lasts)));
@@ -169,8 +169,8 @@ impl Link {
         }
     }
 
-    /// Ends the lease by the cheapest command that the server has. Returns false if the lock does not have the owner's
-    /// bare value: somebody may wait for it.
+    /// Ends the lease by the cheapest command that the server has. Returns false if the lock does not have
+    /// the owner's bare value: somebody may wait for it.
     pub(super) async fn delete(&self, owner: OwnerToken) -> Result<bool> {
         let abilities = &self.store.gate.abilities;
         if let Some(name) = abilities.delete() {
@@ -190,8 +190,8 @@ impl Link {
         delete
     }
 
-    /// Ends the owner's lease without a look at the wait queue. With a time to `keep` the key, an owner that nobody is
-    /// has it for that long.
+    /// Ends the owner's lease without a look at the wait queue. With a time to `keep` the key, an owner that
+    /// nobody is has it for that long.
     pub(super) async fn release_alone(self, owner: OwnerToken, keep: Option<Duration>) -> Result<bool> {
         let args = (Text(owner), keep.map(|keep| (Text(owner.stand_in()), millis(keep))));
         let by_script = owned(self.script(Script::Release, &[self.lock()], args).await);
@@ -212,8 +212,8 @@ impl Link {
         by_script
     }
 
-    /// Sends a command that the server does only if the lock has a certain value: the owner, or the owner with the mark
-    /// that somebody may wait.
+    /// Sends a command that the server does only if the lock has a certain value: the owner, or the owner
+    /// with the mark that somebody may wait.
     async fn if_equal(&self, owner: OwnerToken, command: impl Fn(&[u8]) -> Cmd) -> Result<bool> {
         if has_written(&self.query(command(owner.encode_bytes(&mut [0; _]))).await?) {
             return Ok(true);

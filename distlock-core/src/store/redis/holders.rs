@@ -38,13 +38,14 @@ impl Link {
         }
     }
 
-    /// Whether the lock's wait queue and its note of done work can be read. A key with permits shows them with the first.
+    /// Whether the lock's wait queue and its note of done work can be read. A key with permits shows them
+    /// with the first.
     fn has_companions(&self) -> bool {
         !self.is_moving() && !self.store.is_quorum_node() && self.key.permit() == 0
     }
 
-    /// Reads the holder, and in a second round trip how long its first waiter has waited. What the access rules do not
-    /// let be read of the queue is not known.
+    /// Reads the holder, and in a second round trip how long its first waiter has waited. What the access
+    /// rules do not let be read of the queue is not known.
     async fn holder(&self) -> Result<Option<Holder>> {
         let (mut commands, queue) = (Vec::from(look_at(self.lock())), RedisKey::waiters(&self.key));
         commands.extend(self.has_companions().then(|| cmd("ZCARD").arg(queue).take()));
@@ -89,7 +90,8 @@ impl Link {
         (!note.is_empty()).then(|| Done::new(holder, remaining(pttl), result.to_owned()))
     }
 
-    /// Reads a page of the holders whose keys begin as this one, and SCAN's next cursor; `None` after the last page.
+    /// Reads a page of the holders whose keys begin as this one, and SCAN's next cursor; `None` after the
+    /// last page.
     pub(super) async fn page(
         self,
         namespace: String,

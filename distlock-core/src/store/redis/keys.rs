@@ -2,8 +2,8 @@
 //!
 //! The lock's Redis key R is `namespace:key` with every U+001F (unit separator) doubled. Its companions are
 //! R, one U+001F, a letter for the companion's kind and, unless R has an effective hash tag, four letters of
-//! `@`..`O`. A key with permits has a lock for each: permit 0 that of the key, and any other one a companion, whose
-//! letter is followed by the number as a character from `1` to `o`.
+//! `@`..`O`. A key with permits has a lock for each: permit 0 that of the key, and any other one a companion,
+//! whose letter is followed by the number as a character from `1` to `o`.
 //!
 //! - No two names are equal. A separator run in R has an even length, and the run in front of a companion's
 //!   letter has an odd one: so no companion is a lock's key, and a companion gives away both R and its kind.
@@ -96,8 +96,8 @@ impl<'a> RedisKey<'a> {
         locks.next().into_iter().chain(companions).chain(locks).collect()
     }
 
-    /// The key of a name on the server in this namespace, and whether the name says that its work is done; `None` for
-    /// other companions, and for a name of another namespace.
+    /// The key of a name on the server in this namespace, and whether the name says that its work is done;
+    /// `None` for other companions, and for a name of another namespace.
     pub(super) fn parse(namespace: &str, name: &[u8]) -> Option<(Key, bool)> {
         let (lock, kind) = Self::split(std::str::from_utf8(name).ok()?);
         let (permit, is_done) = (Self::permit_of(kind), kind.first() == Some(&(Companion::Done as u8)));
@@ -112,7 +112,8 @@ impl<'a> RedisKey<'a> {
         companion.map_or((name, b""), |(lock, kind)| (lock, kind.as_bytes()))
     }
 
-    /// For which permit a lock is with this behind the name of the key's own lock; `None` for other companions.
+    /// For which permit a lock is with this behind the name of the key's own lock; `None` for other
+    /// companions.
     fn permit_of(kind: &[u8]) -> Option<usize> {
         match kind {
             [] => Some(0),

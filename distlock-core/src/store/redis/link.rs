@@ -49,10 +49,11 @@ pub(super) struct Inner {
 /// What the server has answered lately. It decides which command is sent first, and never who has a key.
 #[derive(Default)]
 pub(super) struct Seen {
-    /// The keys that were found held. A call for such a key sends in its first round trip what a refused call needs.
+    /// The keys that were found held. A call for such a key sends in its first round trip what a refused call
+    /// needs.
     held: Notes<Key, ()>,
-    /// How many of the next calls without `wait` do so for any key. Replicas that race for each new job are refused
-    /// most of the time, and each time for another key.
+    /// How many of the next calls without `wait` do so for any key. Replicas that race for each new job are
+    /// refused most of the time, and each time for another key.
     pub(super) refusals_expected: AtomicU32,
     /// The keys whose wait queues the server has refused, or `None` for all. Their waiters poll.
     pub(super) without_queue: Notes<Option<Key>, ()>,
@@ -65,8 +66,8 @@ pub(super) struct Seen {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Form {
     Plain,
-    /// The key's slot is moving away from this server of a cluster. The lock and its companions may be at two servers,
-    /// so a command names one key.
+    /// The key's slot is moving away from this server of a cluster. The lock and its companions may be at two
+    /// servers, so a command names one key.
     Migrating,
     /// The same at the server to which the slot is moving, which does a command only behind `ASKING`.
     Importing,
@@ -84,7 +85,8 @@ pub(super) struct Link {
 }
 
 impl Inner {
-    /// Runs an operation. The connection is looked up at the first poll, because it belongs to the runtime that polls.
+    /// Runs an operation. The connection is looked up at the first poll, because it belongs to the runtime
+    /// that polls.
     pub(super) fn run<T, F: Future<Output = Result<T>> + Send>(
         self: &Arc<Self>,
         key: &Key,
@@ -121,8 +123,9 @@ impl Link {
 
     /// Runs a script.
     ///
-    /// The first time it is sent by its text, which the server then keeps. So it takes one round trip, too, no later
-    /// command overtakes it, and SCRIPT LOAD needs no permission. SCRIPT FLUSH, a restart or a failover costs one more.
+    /// The first time it is sent by its text, which the server then keeps. So it takes one round trip, too,
+    /// no later command overtakes it, and SCRIPT LOAD needs no permission. SCRIPT FLUSH, a restart or a
+    /// failover costs one more.
     pub(super) async fn script<T: FromRedisValue>(
         &self,
         script: Script,
@@ -221,8 +224,8 @@ impl Link {
         T::from_redis_value(answer).map_err(|error| classify(error.into()))
     }
 
-    /// Says what an error means, and gives the connection up if it is of no use after that: no answer comes over it, or
-    /// its server was demoted to a replica. The next operation makes a new one.
+    /// Says what an error means, and gives the connection up if it is of no use after that: no answer comes
+    /// over it, or its server was demoted to a replica. The next operation makes a new one.
     fn failed(&self, error: RedisError, script: Option<Script>) -> StoreError {
         let error = classify(name_denied(error, self.lock(), script.map(Script::code)));
         self.store.outage.command_failed(self.store.gate.address(), &error);

@@ -2,14 +2,14 @@
 //!
 //! From the top down:
 //! - [`cluster`] is a store over one of these stores for each primary of a cluster.
-//! - [`queue`] grants a key and gives it up, by its wait queue if somebody waits. [`commands`] has the plain commands of
-//!   a lease, and [`holders`] reads holders and breaks a lock.
+//! - [`queue`] grants a key and gives it up, by its wait queue if somebody waits. [`commands`] has the plain
+//!   commands of a lease, and [`holders`] reads holders and breaks a lock.
 //! - [`link`] is the way of one such operation to its key. [`connect`] gives the connections.
-//! - [`check`] finds out whether the server is fit for locks, and [`embargo`] when a restarted server or a new primary
-//!   may grant.
+//! - [`check`] finds out whether the server is fit for locks, and [`embargo`] when a restarted server or a
+//!   new primary may grant.
 //! - [`waiters`] are the owners that wait in queues. [`channel`] is what the server tells them.
-//! - [`script`] has the Lua, [`keys`] the names of a lock's keys, and `tls` certificates of the user's own. [`errors`]
-//!   says what a failure means, and what a cluster's server answers.
+//! - [`script`] has the Lua, [`keys`] the names of a lock's keys, and `tls` certificates of the user's own.
+//!   [`errors`] says what a failure means, and what a cluster's server answers.
 
 use std::{future::pending, marker::PhantomData, sync::Arc, time::Duration};
 
@@ -28,8 +28,9 @@ use crate::{
     token::{FencingToken, OwnerToken},
 };
 
-/// The operations of [`Store`] on one key, which are the same on one server and on a cluster. The two differ in `run`,
-/// which finds the key's server, and in `patiently`, which says for how long a waiting call bears errors.
+/// The operations of [`Store`] on one key, which are the same on one server and on a cluster. The two differ
+/// in `run`, which finds the key's server, and in `patiently`, which says for how long a waiting call bears
+/// errors.
 macro_rules! operations_on_a_key {
     () => {
         fn acquire(
@@ -107,7 +108,8 @@ macro_rules! operations_on_a_key {
             self.run(key, Link::done)
         }
 
-        // The owner leaves even if no connection can be made. From then on, a hand-over to it is released again.
+        // The owner leaves even if no connection can be made. From then on, a hand-over to it is released
+        // again.
         fn release(&self, key: &Key, &owner: &OwnerToken) -> StoreFuture<bool> {
             let left = self.waiters().leaves(&owner);
             self.run(key, move |link| link.release(owner, left, None))
@@ -180,7 +182,8 @@ use waiters::Waiters;
 /// An acquire is `SET key owner NX PX ttl`. Renewal and release compare the owner token.
 ///
 /// # Examples
-/// [`LockManager::connect`](crate::LockManager::connect) makes one by itself. Open one to wrap it in a store of your own:
+/// [`LockManager::connect`](crate::LockManager::connect) makes one by itself. Open one to wrap it in a store
+/// of your own:
 /// ```
 /// # use distlock_core::{LockManager, RedisStore};
 /// let locks = LockManager::builder().store(RedisStore::open("redis://127.0.0.1/")?).build()?;

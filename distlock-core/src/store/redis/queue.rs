@@ -1,8 +1,9 @@
-//! How a key is granted and given up: by one plain command while nobody waits, and otherwise by its wait queue.
+//! How a key is granted and given up: by one plain command while nobody waits, and otherwise by its wait
+//! queue.
 //!
-//! The queue is one script, by which an owner asks for the key, or ends its lease, which hands the key to the first
-//! waiter. `lua/queue.lua` says how. A key is queued or polled: where the server refuses a part of the queue, and while
-//! the key's slot moves, its waiters poll, and its releases name the lock alone.
+//! The queue is one script, by which an owner asks for the key, or ends its lease, which hands the key to the
+//! first waiter. `lua/queue.lua` says how. A key is queued or polled: where the server refuses a part of the
+//! queue, and while the key's slot moves, its waiters poll, and its releases name the lock alone.
 
 use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
@@ -35,7 +36,8 @@ const LONG: Duration = Duration::from_secs(1);
 /// What an owner names in place of a channel if it is not to join the queue.
 const NO_CHANNEL: &str = "-";
 
-/// For how long a newcomer leaves a free key to those that poll for it. Its refusal has this as the rest of a lease.
+/// For how long a newcomer leaves a free key to those that poll for it. Its refusal has this as the rest of a
+/// lease.
 const LEFT_TO_OTHERS: Duration = Duration::from_millis(25);
 
 const ANSWERS: &str = "the script of a wait queue answers numbers and a value";
@@ -47,13 +49,14 @@ pub(super) enum Standing {
     Holds,
     /// It is in the queue.
     Waits,
-    /// It is in no queue: another library, or an older version of this one, takes the key, too. Or it does not wait.
+    /// It is in no queue: another library, or an older version of this one, takes the key, too. Or it does
+    /// not wait.
     Polls,
 }
 
 impl Inner {
-    /// Begins to listen for an owner that a release of this process is going to name. Returns false if it would
-    /// not hear of its lease.
+    /// Begins to listen for an owner that a release of this process is going to name. Returns false if it
+    /// would not hear of its lease.
     pub(super) fn register(&self, key: &Key, owner: &OwnerToken) -> bool {
         let channel = self.connections.channel_now();
         let channel =
@@ -63,13 +66,14 @@ impl Inner {
             .is_some()
     }
 
-    /// Whether a release may name the next waiter of its process. That one must not begin before replicas have its
-    /// lease, and might have another permit already.
+    /// Whether a release may name the next waiter of its process. That one must not begin before replicas
+    /// have its lease, and might have another permit already.
     fn names_next(&self, key: &Key) -> bool {
         self.settings.replicas == 0 && key.permits() == 1
     }
 
-    /// Whether the key's waiters are in a queue on the server, as far as is known. Those of a quorum are in none.
+    /// Whether the key's waiters are in a queue on the server, as far as is known. Those of a quorum are in
+    /// none.
     fn has_queue(&self, key: &Key) -> bool {
         !self.is_quorum_node()
             && self.gate.has_queues()
@@ -130,8 +134,8 @@ impl Link {
 
     /// Lets a grant count when the replicas have it, and gives it back otherwise.
     ///
-    /// The lease is written once more for that: a grant may be older than any connection, as for an acquire that is sent
-    /// again.
+    /// The lease is written once more for that: a grant may be older than any connection, as for an acquire
+    /// that is sent again.
     async fn replicate(mut self, Wish { owner, ttl, .. }: Wish, answer: Acquired) -> Result<Acquired> {
         let Acquired::Granted { permit, .. } = answer else { return Ok(answer) };
         self.key = self.key.at_permit(permit);
@@ -194,8 +198,9 @@ impl Link {
         Ok(answer)
     }
 
-    /// Ends the owner's lease or wait, which hands the key to the first waiter. `left` are the entries that the owner may
-    /// have in the queue, if it has waited. `next` is a waiter of this process, which asks by this release.
+    /// Ends the owner's lease or wait, which hands the key to the first waiter. `left` are the entries that
+    /// the owner may have in the queue, if it has waited. `next` is a waiter of this process, which asks by
+    /// this release.
     pub(super) async fn release(
         self,
         owner: OwnerToken,
@@ -241,7 +246,7 @@ impl Link {
         if let Some((next, entry, sent)) = &named {
             match &ended {
                 Ok(Some((Standing::Holds, granted))) => {
-                    self.waiters().tell(|| self.key.clone(), next, granted, Some(*sent))
+                    self.waiters().tell(|| self.key.clone(), next, granted, Some(*sent));
                 }
                 Ok(Some((Standing::Waits, _))) => self.waiters().note_queued(next, entry, *sent),
                 Ok(Some((Standing::Polls, _))) => self.polls(next),
@@ -298,7 +303,8 @@ impl Link {
         }
     }
 
-    /// The answer; `None` if the server has refused a command of the queue, after which the key is polled for a while.
+    /// The answer; `None` if the server has refused a command of the queue, after which the key is polled for
+    /// a while.
     fn unless_refused<T>(&self, answer: Result<T>) -> Option<Result<T>> {
         let error = match answer {
             Err(error) if error.kind() == StoreErrorKind::Refused => error,

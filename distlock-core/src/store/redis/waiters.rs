@@ -1,7 +1,7 @@
 //! The owners of this process that wait in queues of a server, or hold what they have waited for.
 //!
-//! An owner is known from its first question until its release is sent. A hand-over to an owner that is not known
-//! is for a caller that has gone, and its key is released again.
+//! An owner is known from its first question until its release is sent. A hand-over to an owner that is not
+//! known is for a caller that has gone, and its key is released again.
 
 use std::{
     future::pending,
@@ -30,8 +30,8 @@ use crate::{
     token::{FencingToken, OwnerToken},
 };
 
-/// How often an owner asks that polls: more and more seldom, so that hundreds of waiters do not keep the server
-/// busy. It never asks at once after a release, so that others that poll get their turn.
+/// How often an owner asks that polls: more and more seldom, so that hundreds of waiters do not keep the
+/// server busy. It never asks at once after a release, so that others that poll get their turn.
 const POLLS: Backoff = Backoff::new(Duration::from_millis(25), Duration::from_millis(250)).with_jitter(0.5);
 
 /// How many entries of one owner are remembered.
@@ -75,7 +75,8 @@ enum State {
 }
 
 impl Waiters {
-    /// Has this store release the keys that nobody here wants, as long as there is a store. The first call counts.
+    /// Has this store release the keys that nobody here wants, as long as there is a store. The first call
+    /// counts.
     pub(super) fn release_unwanted_by<S: Store>(
         &self,
         store: impl Fn() -> Option<S> + Send + Sync + 'static,
@@ -100,8 +101,8 @@ impl Waiters {
         }));
     }
 
-    /// Called before an owner asks by this entry, or counts on a release that is going to name it. Gives back those
-    /// that it may have in the queue.
+    /// Called before an owner asks by this entry, or counts on a release that is going to name it. Gives back
+    /// those that it may have in the queue.
     pub(super) fn asks(
         &self,
         owner: &OwnerToken,
@@ -127,7 +128,8 @@ impl Waiters {
             waiter.state = State::Waits;
         }
         waiter.ttl = ttl;
-        // While the server does not answer, each question may have left an entry. The latest are enough: others lapse.
+        // While the server does not answer, each question may have left an entry. The latest are enough:
+        // others lapse.
         let before = waiter.entries.split_off(waiter.entries.len().saturating_sub(MOST_ENTRIES));
         waiter.entries.clone_from(&before);
         waiter.entries.extend(entry);
@@ -170,8 +172,8 @@ impl Waiters {
         });
     }
 
-    /// Called when the owner's release is sent, and when its queue is refused. Gives back the entries that it may have
-    /// in the queue; `None` if it has not waited.
+    /// Called when the owner's release is sent, and when its queue is refused. Gives back the entries that it
+    /// may have in the queue; `None` if it has not waited.
     pub(super) fn leaves(&self, owner: &OwnerToken) -> Option<Vec<String>> {
         if self.number.load(Ordering::Acquire) == 0 {
             return None;
@@ -187,8 +189,8 @@ impl Waiters {
         self.change(owner, |waiter| !matches!(waiter.state, State::Holds)).unwrap_or(false)
     }
 
-    /// Called before a release names an owner by this entry. Answers false if the owner has left meanwhile, or is in
-    /// the queue: it is not named then.
+    /// Called before a release names an owner by this entry. Answers false if the owner has left meanwhile,
+    /// or is in the queue: it is not named then.
     pub(super) fn try_name(
         &self,
         owner: &OwnerToken,
@@ -207,8 +209,8 @@ impl Waiters {
         named.unwrap_or(false)
     }
 
-    /// Takes a lease that a holder of this process has left, or that began later than the owner's latest answered
-    /// question. Without either, the owner asks.
+    /// Takes a lease that a holder of this process has left, or that began later than the owner's latest
+    /// answered question. Without either, the owner asks.
     pub(super) fn tell(
         &self,
         key: impl FnOnce() -> Key,
@@ -254,7 +256,8 @@ impl Waiters {
         }
     }
 
-    /// Ends when the owner has been handed its key, or has to ask. Never ends for an owner that does not wait.
+    /// Ends when the owner has been handed its key, or has to ask. Never ends for an owner that does not
+    /// wait.
     pub(super) fn hint(self: &Arc<Self>, owner: OwnerToken) -> HintFuture {
         let waiters = Arc::clone(self);
         Box::pin(async move {

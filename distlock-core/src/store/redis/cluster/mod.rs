@@ -1,11 +1,12 @@
 //! Leases on a Redis or Valkey Cluster: one store of a single server for each primary, and a slot map.
 //!
-//! From the bottom up: [`topology`] asks which server has which slot, [`slots`] keeps the answer, and [`servers`]
-//! brings it up to date. [`routing`] sends a command to the server of its key, and follows the key.
+//! From the bottom up: [`topology`] asks which server has which slot, [`slots`] keeps the answer, and
+//! [`servers`] brings it up to date. [`routing`] sends a command to the server of its key, and follows the
+//! key.
 //!
 //! A waiter is told of hand-overs by the primary of its key, over the connection by which it has asked there.
-//! If a slot gets another server, the waiters ask again, and keep their times of arrival. While a slot moves key
-//! by key, its waiters poll.
+//! If a slot gets another server, the waiters ask again, and keep their times of arrival. While a slot moves
+//! key by key, its waiters poll.
 
 use std::{sync::Arc, time::Duration};
 

@@ -73,8 +73,8 @@ impl SlotMap {
         self.state.lock().servers.clone()
     }
 
-    /// Replaces the map by what a server has said. `make` makes a server that is not known yet, by its place and a
-    /// slot that it has.
+    /// Replaces the map by what a server has said. `make` makes a server that is not known yet, by its place
+    /// and a slot that it has.
     pub(super) fn replace(&self, ranges: Vec<Range>, make: impl Fn(&Place, u16) -> Arc<Node>) {
         let mut state = self.state.lock();
         let mut new = State { of_slot: vec![None; usize::from(SLOTS)], ..State::default() };
@@ -98,8 +98,8 @@ impl SlotMap {
         }
     }
 
-    /// The primary at a place. One that is not known is made, and kept until the next map: a server that gets its
-    /// first slot is named for each of the slot's keys.
+    /// The primary at a place. One that is not known is made, and kept until the next map: a server that gets
+    /// its first slot is named for each of the slot's keys.
     pub(super) fn find_or_add(&self, place: &Place, make: impl FnOnce() -> Arc<Node>) -> Arc<Node> {
         self.state.lock().find_or_add(place, make)
     }

@@ -118,7 +118,8 @@ mod tests {
         assert_eq!(parse(&Value::Nil, "seed"), None);
     }
 
-    /// As Redis 7 says it with `cluster-preferred-endpoint-type hostname` (`addNodeToNodeReply` in `cluster.c`).
+    /// As Redis 7 says it with `cluster-preferred-endpoint-type hostname` (`addNodeToNodeReply` in
+    /// `cluster.c`).
     #[test]
     fn a_server_whose_name_is_unknown_has_its_address() {
         let text = |text: &str| Value::BulkString(text.into());

@@ -2,8 +2,8 @@
 //!
 //! From the bottom up:
 //! - A [`Way`] makes every connection. `credentials` are user names and passwords that change.
-//! - [`endpoint`] says how a server is reached, and `sentinel` where a service has its primary. A [`Route`] is
-//!   the way by both.
+//! - [`endpoint`] says how a server is reached, and `sentinel` where a service has its primary. A [`Route`]
+//!   is the way by both.
 //! - [`pool`] has connections that may be blocked. [`wire`] sends commands over a connection.
 //! - [`single`] has the connections of a store: one for each runtime, or the caller's own.
 

@@ -111,11 +111,11 @@ impl Connection {
     /// Sends something over a multiplexed connection, and waits for its answer.
     ///
     /// # Errors
-    /// Also that the connection is closed, if the server answers over another connection only. The command may
-    /// have been executed.
+    /// Also that the connection is closed, if the server answers over another connection only. The command
+    /// may have been executed.
     async fn answer<T>(&self, mut command: impl Future<Output = RedisResult<T>> + Unpin) -> RedisResult<T> {
-        // A command that is sent is not answered within the poll that sends it. So the connection was closed before, as
-        // servers do with idle ones.
+        // A command that is sent is not answered within the poll that sends it. So the connection was closed
+        // before, as servers do with idle ones.
         let mut is_first_poll = true;
         let command = poll_fn(|cx| {
             let is_unsent = take(&mut is_first_poll);
@@ -166,7 +166,8 @@ pub(super) struct Silence {
     made: Instant,
     /// When the latest command was sent that was answered, in ms after `made`.
     heard: AtomicU64,
-    /// Set when the server has answered over another connection first. Those that wait for answers ask it together.
+    /// Set when the server has answered over another connection first. Those that wait for answers ask it
+    /// together.
     is_forgotten: OnceCell<()>,
 }
 

@@ -34,7 +34,7 @@ waited = tonumber(waited)
 local lock, holder, is_marked, is_owners
 for at = #KEYS, 5, -1 do
   local place = at > 5 and at or 1
-  local value = place == 1 and value or redis.call('GET', KEYS[place])
+  local value = place == 1 and first_value or redis.call('GET', KEYS[place])
   local mark = value and string.find(value, ' +', 38, true) -- a label follows the token, which has 36 letters
   local owner = mark and string.sub(value, 1, mark - 1) or value
   is_owners = owner == (ended or asker) or owner and #ARGV[1] == 40 and redis.sha1hex(owner) == ended
