@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use distlock::LockManager;
-use test_support::RedisServer;
-use tokio::{runtime::Builder, task::JoinSet, time::sleep};
+use test_support::{RedisServer, eventually};
+use tokio::{runtime::Builder, task::JoinSet};
 
 use crate::{
     Outcome,
@@ -24,9 +24,8 @@ pub fn rows() -> Outcome<()> {
             let locks = LockManager::connect(&server.url()).await?;
             waiters.spawn(async move { locks.lock("one").wait_forever().acquire().await?.release().await });
         }
-        while waiting(&server).await? < MANAGERS {
-            sleep(Duration::from_millis(50)).await;
-        }
+        let all_wait = || async { server.waiters_of("lock:one").await == MANAGERS };
+        eventually(Duration::from_secs(30), all_wait).await;
         let before = size(&server).await?;
         held.release().await?;
         while let Some(waiter) = waiters.join_next().await {
@@ -36,15 +35,6 @@ pub fn rows() -> Outcome<()> {
     })?;
     print_row("500 waiting processes: bytes of AOF a hand-over", &[bytes], &[], Target::AtMost(2000.0));
     Ok(())
-}
-
-/// Returns how many are in the wait queue.
-async fn waiting(server: &RedisServer) -> Outcome<usize> {
-    let order = server.keys().await.into_iter().find(|key| key.starts_with("lock:one\u{1f}z"));
-    Ok(match order {
-        Some(order) => server.command(&["ZCARD", &order]).await,
-        None => 0,
-    })
 }
 
 async fn size(server: &RedisServer) -> Outcome<u64> {
