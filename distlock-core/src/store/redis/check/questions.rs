@@ -319,6 +319,8 @@ mod tests {
             others.flat_map(|path| commands_of(&fs::read_to_string(path).unwrap())).collect();
         // Only beside earlier versions, whose rules allow it.
         used.remove("HSET");
+        // The client reads the length of a wait queue, also for a call that is refused.
+        used.insert("ZCARD".to_owned());
         assert_eq!(commands_of(CHECK_LUA), used);
     }
 }

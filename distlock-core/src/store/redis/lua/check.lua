@@ -11,6 +11,7 @@ local answers = {
   redis.pcall('PTTL', KEYS[1]),
   redis.pcall('TIME'),
   redis.pcall('ZADD', KEYS[1], 'x', 'x'),
+  redis.pcall('ZCARD', KEYS[1]),
   redis.pcall('ZRANGE', KEYS[1], 0, 0),
   redis.pcall('ZREM', KEYS[1], 'x'),
   redis.pcall('PUBSUB', 'NUMSUB', ARGV[1]),
