@@ -164,8 +164,8 @@ async function ask(row) {
       headers: { "x-distlock-token": token },
       body: JSON.stringify({ key: row.key, id: row.id }),
     });
-    const broken = row.kind === "done" ? "can be done again" : `was taken from ${holderOf(row)}`;
-    if (answer.ok) tell(`${keyOf(row)} ${broken}`, false);
+    const broken = `the lock of ${holderOf(row)} on ${keyOf(row)} is broken`;
+    if (answer.ok) tell(row.kind === "done" ? `${keyOf(row)} can be done again` : broken, false);
     else tell(`the lock on ${keyOf(row)} was not broken: ${await answer.text()}`, true);
   } catch (error) {
     tell(`the lock on ${keyOf(row)} was not broken: ${error.message}`, true);
