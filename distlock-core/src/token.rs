@@ -291,7 +291,7 @@ fn in_label_characters(text: &str) -> String {
 /// #[derive(Default)]
 /// struct Ledger {
 ///     highest: Option<FencingToken>,
-///     entries: Vec<Label>,
+///     entries: Vec<&'static str>,
 /// }
 ///
 /// impl Ledger {
