@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use distlock::{Key, LockError, LockManager, LostReason, Release, Store};
+use futures_util::FutureExt;
 use test_support::{RedisServer, eventually};
 use tokio::runtime::{Builder, Runtime};
 
@@ -264,4 +265,25 @@ fn a_shutdown_does_not_wait_for_a_runtime_that_stands_still() {
     let start = std::time::Instant::now();
     mine.block_on(locks.shutdown());
     assert!(start.elapsed() < SOON, "{:?}", start.elapsed());
+}
+
+#[test]
+fn a_release_is_sent_for_a_runtime_that_stands_still() {
+    let server = RedisServer::start();
+    let (still, driven) = (current_thread(), current_thread());
+    let locks = still.block_on(LockManager::connect(server.url() + "?response_timeout=1m")).unwrap();
+    let lock = |key| locks.lock(key).ttl(Duration::from_secs(600));
+    let released = still.block_on(async {
+        let dropped = lock("dropped").acquire().await.unwrap();
+        let kept = lock("kept").at_least(Duration::from_secs(60)).acquire().await.unwrap();
+        let mut released = Box::pin(lock("released").acquire().await.unwrap().release());
+        assert!((&mut released).now_or_never().is_none());
+        drop((dropped, kept));
+        released
+    });
+    driven.block_on(eventually(SOON, async || {
+        let is_kept = (1..=60_000).contains(&server.command::<i64>(&["PTTL", "lock:kept"]).await);
+        is_kept && server.keys().await == ["lock:kept"]
+    }));
+    still.block_on(released).expect("its own release finds the key gone, which is no loss");
 }

@@ -137,7 +137,7 @@ impl LockGuard {
 
     fn leave_to_keeper(&self) {
         let mut leaving = Leaving::new(self, Moment::now());
-        if self.lease.released.load(Ordering::Acquire) {
+        if self.lease.is_released() {
             leaving.life = Life::NEW;
         }
     }
@@ -196,6 +196,7 @@ impl<'a> Leaving<'a> {
         {
             (Life::NEW, "handed over")
         } else {
+            keeper.watch_release(lease);
             (lease.life, "released in the background")
         };
         Self { guard, ended, queue, life, command: None, outcome }
@@ -215,7 +216,7 @@ impl<'a> Leaving<'a> {
         let command = self.command.get_or_insert_with(|| Resending::new(send(self.queue.take())));
         let answer = ready!(command.poll(cx, || send(self.guard.queue_for_release())));
         // The second of two sendings finds the key gone if the first has released it.
-        let was_owner = answer.map(|released| released || command.was_resent());
+        let was_owner = answer.map(|released| released || command.was_resent() || lease.is_released());
         self.command = None;
         if was_owner.is_ok() {
             self.life.note_released_by_guard();
@@ -231,7 +232,7 @@ impl Drop for Leaving<'_> {
         lease.end_hold(self.ended, self.outcome);
         // Even after the release, a question that was never answered may take the key.
         if self.life != Life::NEW {
-            let sent = self.command.take().map(|command| Sent::Release { command, lease: Arc::clone(lease) });
+            let sent = self.command.take().map(Sent::Release);
             keeper.see_off(Farewell { life: self.life, sent, ..lease.farewell(self.ended) });
         }
         keeper.shared.calls.end();

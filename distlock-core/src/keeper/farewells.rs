@@ -56,7 +56,7 @@ impl KeeperState {
     /// Takes a farewell, or gives it back if no task is left for it.
     pub(super) fn accept(&self, farewell: Farewell) -> Option<Farewell> {
         // Few releases take a second command. It is sent when the task has come to the first one's answer.
-        let is_sent = matches!(farewell.sent, Some(Sent::Release { .. }));
+        let is_sent = matches!(farewell.sent, Some(Sent::Release(_)));
         let can_wait = is_sent && self.wait_queues.find(&farewell.key).is_none();
         let mut owed = self.owed.lock();
         if self.is_gone() {
@@ -169,7 +169,7 @@ impl KeeperState {
                 sleep_until(at).await;
                 permit = retries.acquire().await.ok();
             }
-            let Farewell { key, owner, ttl, life, keep_until, .. } = &mut *farewell;
+            let Farewell { key, owner, ttl, life, keep_until, lease, .. } = &mut *farewell;
             // Other releases may only take an entry out of the store's queue, while a task of this runtime holds the
             // key: that task's release has to name the contender. At the end of a program no waiter takes the key.
             let queue = || if life.has_key() && !self.is_ending() { queues.find(key) } else { None };
@@ -178,6 +178,7 @@ impl KeeperState {
             let now = Instant::now();
             let Err(error) = answer else {
                 queues.notify_released(key);
+                *lease = None;
                 action = life.step(Event::Released, now);
                 continue;
             };
@@ -224,9 +225,9 @@ impl KeeperState {
 
     /// Polls for the answer to a release that the caller has sent. Returns whether the store has confirmed one.
     fn poll_sent_release(&self, farewell: &mut Farewell, cx: &mut Context<'_>) -> Poll<bool> {
-        let Farewell { key, owner, sent, keep_until, .. } = farewell;
-        let (command, lease) = match sent {
-            Some(Sent::Release { command, lease }) if !command.is_poisoned() => (command, lease),
+        let Farewell { key, owner, sent, keep_until, lease, .. } = farewell;
+        let command = match sent {
+            Some(Sent::Release(command)) if !command.is_poisoned() => command,
             _ => return Poll::Ready(false),
         };
         let answer = ready!(command.poll(cx, || {
@@ -236,9 +237,11 @@ impl KeeperState {
             }
             self.shared.send_release(key, owner, *keep_until, self.wait_queues.find(key).as_deref())
         }));
-        if let Ok(was_owner) = answer {
+        if let Ok(was_owner) = answer
+            && let Some(lease) = lease.take()
+        {
             self.wait_queues.notify_released(key);
-            if !was_owner && !command.was_resent() {
+            if !was_owner && !command.was_resent() && !lease.is_released() {
                 events::lost(key, &lease.span, LostReason::NotOwner);
             }
         }

@@ -3,15 +3,16 @@
 //!
 //! - [`renewals`] has the schedule of leases, and its task.
 //! - [`farewells`] has what is owed to the store, and its task.
+//! - [`overdue`] has the task that releases for a runtime which stands still.
 //!
 //! # How it works
 //! The keeper owns what must outlive a caller: acquires whose caller has gone, releases that a `Drop` could
 //! not wait for, releases that failed. A handle only adds to the lists and wakes a task, so that a `Drop`
 //! needs no runtime and never blocks.
 //!
-//! A runtime's timers stand still while one of its tasks blocks the thread that serves them. So renewals have
-//! a thread of this library, which all managers share, and a connection of its own. Stores and connections of
-//! the caller's, and the store in memory, stay in the caller's runtime.
+//! A runtime's timers stand still while one of its tasks blocks the thread that serves them. So renewals and
+//! overdue releases have a thread of this library, which all managers share, and a connection of its own. Stores and
+//! connections of the caller's, and the store in memory, stay in the caller's runtime.
 //!
 //! # Why nothing is lost
 //! - Each task looks through its lists whenever it wakes, and its `Notify` keeps a notification until then.
@@ -33,7 +34,7 @@ use std::{
 
 use tokio::{
     runtime::Handle,
-    sync::{Notify, Semaphore},
+    sync::{Notify, Semaphore, mpsc},
     time::{Instant, sleep, timeout_at},
 };
 
@@ -48,6 +49,7 @@ use crate::{
 };
 
 mod farewells;
+mod overdue;
 mod renewals;
 
 /// The handle to a keeper. When the last one is dropped, the tasks finish what they have and end.
@@ -73,6 +75,9 @@ pub(crate) struct KeeperState {
     wake_renewer: Notify,
     owed: Mutex<farewells::Owed>,
     wake_releaser: Notify,
+    ended: Mutex<overdue::Ended>,
+    /// `None` if the store works in the caller's runtime alone.
+    wake_watcher: Option<mpsc::Sender<()>>,
     /// The farewells that were accepted, until their owners are released.
     unreleased: Count,
     /// Bounds how many releases are sent again at a time while the store fails. A runtime that stands still keeps its
@@ -111,6 +116,7 @@ impl Keeper {
             return Err(StoreError::new(StoreErrorKind::Refused, detail));
         }
         let runtime = Handle::current();
+        let (wake_watcher, watcher) = shared.store.works_on_any_runtime().then(|| mpsc::channel(1)).unzip();
         let state = Arc::new(KeeperState {
             shared: Arc::clone(shared),
             wait_queues: WaitQueues::default(),
@@ -121,6 +127,8 @@ impl Keeper {
             wake_renewer: Notify::new(),
             owed: Mutex::default(),
             wake_releaser: Notify::new(),
+            ended: Mutex::default(),
+            wake_watcher,
             unreleased: Count::default(),
             retries: Semaphore::new(16),
             is_gone: AtomicBool::new(false),
@@ -132,6 +140,13 @@ impl Keeper {
         seam::spawn(&runtime, Arc::clone(&state).release_all(OnDrop(move || closed.close())));
         let own = || shared.store.works_on_any_runtime().then(own_runtime)?.ok();
         seam::spawn_on_own_thread(&runtime, own, Arc::clone(&state).renew_all());
+        if let Some(wake) = watcher {
+            seam::spawn_on_own_thread(
+                &runtime,
+                own,
+                KeeperState::release_overdue(Arc::downgrade(&state), wake),
+            );
+        }
         Ok(Self(Arc::new(LastHandle(state))))
     }
 
@@ -295,7 +310,7 @@ mod tests {
             let lease = lease(sent);
             let farewell = lease.farewell(sent);
             let command = Resending::new(keeper.shared.store.release(&farewell.key, &farewell.owner));
-            keeper.see_off(Farewell { sent: Some(Sent::Release { command, lease }), ..farewell });
+            keeper.see_off(Farewell { sent: Some(Sent::Release(command)), ..farewell });
             yield_now().await;
         }
         let rounds = keeper.owed.lock().rounds;

@@ -170,12 +170,14 @@ pub(crate) struct Farewell {
     pub(crate) sent: Option<Sent>,
     /// The end of `at_least`: until then the key stays taken.
     pub(crate) keep_until: Option<Instant>,
+    /// The lease that it had, until its release is answered.
+    pub(crate) lease: Option<Arc<Lease>>,
 }
 
 /// A command whose answer its caller does not wait for.
 pub(crate) enum Sent {
     Question(StoreFuture<Acquired>),
-    Release { command: Resending<bool>, lease: Arc<Lease> },
+    Release(Resending<bool>),
 }
 
 impl Owner {
@@ -203,7 +205,7 @@ impl Owner {
             (!command.is_poisoned()).then(|| Sent::Question(command.into_pending()))
         });
         let life = std::mem::replace(&mut self.life, Life::NEW);
-        Farewell { key: key.clone(), owner: self.token, ttl, life, sent, keep_until: None }
+        Farewell { key: key.clone(), owner: self.token, ttl, life, sent, keep_until: None, lease: None }
     }
 }
 

@@ -54,7 +54,7 @@ pub(crate) struct Lease {
     pub(crate) life: Life,
     /// The next lease of a call for several keys, which learns of the loss of this one.
     pub(crate) above: OnceLock<Arc<Lease>>,
-    /// A shutdown has released the lease, and leaves its guard nothing to do.
+    /// A shutdown, or this library's thread, releases the lease. The guard's own release may find the key gone.
     pub(crate) released: AtomicBool,
     /// The bodies that run under the lease.
     pub(crate) bodies: Count,
@@ -288,8 +288,13 @@ impl Lease {
         (!rest.is_zero()).then(|| now.at + rest)
     }
 
+    /// Whether somebody else than its guard releases it.
+    pub(crate) fn is_released(&self) -> bool {
+        self.released.load(Ordering::Acquire)
+    }
+
     /// The farewell of its owner.
-    pub(crate) fn farewell(&self, now: Moment) -> Farewell {
+    pub(crate) fn farewell(self: &Arc<Self>, now: Moment) -> Farewell {
         Farewell {
             key: self.key.clone(),
             owner: self.owner,
@@ -297,6 +302,7 @@ impl Lease {
             life: self.life,
             sent: None,
             keep_until: self.keep_until(now),
+            lease: Some(Arc::clone(self)),
         }
     }
 
