@@ -147,7 +147,15 @@ impl Holder {
         Self { kind: HolderKind::Divided, ..Self::unknown(key) }
     }
 
-    /// Names this lease of this holder; `None` if the store does not tell it from others.
+    /// The work that this holder has done. It has an id of its own: a break that is meant for the lease, and comes after
+    /// its end, must not have the work done again.
+    pub(crate) fn done(self) -> Self {
+        let id = self.id.map(|id| HolderId::of(id.to_string().as_bytes()));
+        Self { kind: HolderKind::Done, since: None, id, ..self }
+    }
+
+    /// Names this lease of this holder, or the work that it has done. `None` if the store does not tell it from
+    /// others.
     #[must_use]
     pub fn id(&self) -> Option<HolderId> {
         self.id

@@ -264,3 +264,16 @@ async fn a_manager_that_was_shut_down_does_not_look_for_done_work() {
         "{refused:?}"
     );
 }
+
+/// Somebody takes a payment for hung, and breaks its lock just after it has ended.
+#[tokio::test]
+async fn a_break_of_a_holder_that_has_finished_meanwhile_leaves_its_work_done() {
+    let server = RedisServer::start();
+    for [one, other] in stores(&server) {
+        let guard = one.lock("k").once(DAY).acquire().await.unwrap();
+        let seen = other.inspect("k").await.unwrap().unwrap();
+        guard.release().await.unwrap();
+        assert!(!other.break_lock(&seen).await.unwrap());
+        assert!(is_done(&work(other.lock("k").once(DAY)).await));
+    }
+}

@@ -10,6 +10,7 @@ use crate::{
     backoff::Backoff,
     error::{LockError, LostReason, StoreError},
     events,
+    holder::Holder,
     key::Key,
     lease::Lease,
     store::{Done, Store, StoreFuture, retry::send_with_retries},
@@ -65,7 +66,7 @@ impl LockGuard {
             }
             // An earlier sending may have noted it before the lease was over.
             match self.keeper.shared.store.done(key).await {
-                Ok(Some(done)) if done.holder.id() == Some(owner.into()) => Ok(()),
+                Ok(Some(done)) if done.holder.id() == Holder::new(key.name(), owner).done().id() => Ok(()),
                 _ => Err(lease.lost_error(LostReason::NotOwner)),
             }
         };

@@ -17,7 +17,7 @@ use super::diagnosis::Diagnosis;
 use crate::{
     clock::Moment,
     error::{StoreError, StoreErrorKind},
-    holder::{Holder, HolderId, HolderKind},
+    holder::{Holder, HolderId},
     key::Key,
     token::{FencingToken, OwnerToken},
 };
@@ -93,12 +93,11 @@ pub struct Done {
 }
 
 impl Done {
-    /// The owner's work is done for the `rest` of its time. The key has no namespace.
+    /// The holder's work is done for the `rest` of its time. What is done gets another [id](Holder::id) than the
+    /// holder's lease has.
     #[must_use]
     pub fn new(holder: Holder, rest: Option<Duration>, result: String) -> Self {
-        let mut holder = holder.with_remaining(rest);
-        (holder.kind, holder.since) = (HolderKind::Done, None);
-        Self { holder, result }
+        Self { holder: holder.with_remaining(rest).done(), result }
     }
 }
 
@@ -243,8 +242,8 @@ pub trait Store: Send + Sync + 'static {
     }
 
     /// Ends the lease of the holder with this [id](Holder::id), as a release by its owner would: the first
-    /// waiter gets the key. Answers false, and changes nothing, if that holder does not hold the key. What the holder
-    /// has [done](Self::mark_done) is forgotten, which counts as ended.
+    /// waiter gets the key. Answers false, and changes nothing, if that holder does not hold the key. Work that is
+    /// [done](Self::done) has an id of its own, by which it is forgotten. That counts as ended.
     ///
     /// From then on, for a minute and for as long as its lease would have lasted, its owner cannot
     /// [take the key again](Self::take_again), even if it did not hold the key here: the other nodes of a

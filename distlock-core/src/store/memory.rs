@@ -366,7 +366,7 @@ impl Store for MemoryStore {
 
     fn break_lock(&self, key: &Key, holder: HolderId) -> StoreFuture<bool> {
         self.change(key, move |Visit { entry, now, .. }| {
-            if entry.done.take_if(|done| HolderId::from(&done.by) == holder).is_some() {
+            if entry.done.take_if(|done| Holder::new("", &done.by).done().id() == Some(holder)).is_some() {
                 return true;
             }
             let ends = entry.free(|lease| HolderId::from(&lease.owner) == holder).map(|lease| lease.ends);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use distlock_core::{Done, HolderId, HolderKind, Store};
+use distlock_core::{Done, Holder, HolderId, HolderKind, Store};
 use tokio::time::sleep;
 
 use crate::{
@@ -14,7 +14,7 @@ const NOTES: &str = "Notes that the work of the key is done for the time `lasts`
                      the owner's lease.";
 const SPARES: &str = "Answers false, and changes nothing, if the owner does not hold the key.";
 const FREE: &str = "The key can be acquired meanwhile.";
-const FORGETS: &str = "What the holder has done is forgotten, which counts as ended.";
+const FORGETS: &str = "Work that is done has an id of its own, by which it is forgotten.";
 
 pub(crate) async fn check(store: &dyn Store) {
     let keys = Keys::new();
@@ -30,6 +30,10 @@ async fn mark(owner: &Owner<'_>, lasts: Duration, result: &str) -> bool {
 
 async fn done(owner: &Owner<'_>) -> Option<Done> {
     answer("done", owner.store.done(&owner.key)).await
+}
+
+fn id_of_work(owner: &Owner<'_>) -> Option<HolderId> {
+    Done::new(Holder::new(owner.key.name(), &owner.token), None, String::new()).holder.id()
 }
 
 async fn the_holder_notes_that_its_work_is_done(store: &dyn Store, keys: &Keys) {
@@ -48,7 +52,7 @@ async fn the_holder_notes_that_its_work_is_done(store: &dyn Store, keys: &Keys) 
     let seen = done(&other).await;
     let is_noted = |done: &Done| {
         let rest = done.holder.remaining.is_some_and(|rest| rest > TTL && rest <= 2 * TTL);
-        rest && done.result == result && done.holder.id() == Some(HolderId::from(&owner.token))
+        rest && done.result == result && done.holder.id() == id_of_work(&owner)
     };
     claim(seen.as_ref().is_some_and(is_noted), NOTES, &seen);
     owner.give_back().await;
@@ -74,7 +78,10 @@ async fn a_break_forgets_what_is_done(store: &dyn Store, keys: &Keys) {
     owner.take(TTL).await;
     claim(mark(&owner, TTL, "").await, NOTES, "false");
     owner.give_back().await;
-    let break_lock = || store.break_lock(&owner.key, HolderId::from(&owner.token));
+    let of_lease = answer("break_lock", store.break_lock(&owner.key, HolderId::from(&owner.token))).await;
+    claim(!of_lease && done(&owner).await.is_some(), FORGETS, "it is forgotten by the id of the lease");
+    let Some(id) = id_of_work(&owner) else { return };
+    let break_lock = || store.break_lock(&owner.key, id);
     claim(answer("break_lock", break_lock()).await, FORGETS, "false");
     claim(done(&owner).await.is_none(), FORGETS, "it is still done");
     claim(!answer("break_lock", break_lock()).await, FORGETS, "true, although it is forgotten");

@@ -221,9 +221,8 @@ impl Server {
         if let Some(owner) = owner {
             self.release(key, owner, None, now);
         }
-        let is_done_by_it = self.done.get(key).is_some_and(|done| HolderId::from(&done.by) == holder);
-        let forgotten = if is_done_by_it { self.done.remove(key) } else { None };
-        owner.is_some() || forgotten.is_some_and(|done| done.until > now)
+        let is_meant = self.done(key, now).is_some_and(|done| done.holder.id() == Some(holder));
+        owner.is_some() || is_meant && self.done.remove(key).is_some()
     }
 
     fn is_broken(&self, key: &Key, holder: HolderId, now: Instant) -> bool {
