@@ -13,8 +13,8 @@
 --         {POLLS, PTTL, holder}: it is in no queue.
 --         WAITS or POLLS alone: the same after a release, and if nobody holds the lock.
 --
--- The lock's value says who holds it and whether somebody may wait: the owner, and then ` +`, with the time in ms for
--- which the owner had waited if that was a second or more. The queue only says who is next. It may be wrong at any
+-- The lock's value says who holds it and whether somebody may wait: the owner, and then ` +`, with the age in ms of its
+-- token at the grant if it had waited for a second or more. The queue only says who is next. It may be wrong at any
 -- time, which costs time and nothing else.
 local WAITS, POLLS = 2, 3
 -- An entry: the owner, which is its token and its label; for how long it had waited when it asked, in us; its
@@ -65,7 +65,9 @@ local function give(owner, its_wait, its_ttl, its_lasts, may_have_waiters)
     token, failure = draw(4, its_lasts, clock)
   end
   if not failure then
-    local mark = its_wait >= 1000000 and string.format(' +%.0f', its_wait / 1000) or may_have_waiters and ' +' or ''
+    -- A token begins with its date in ms. It may have been drawn after a wait in its process.
+    local age = its_wait >= 1000000 and now / 1000 - tonumber(owner:sub(1, 8), 16) * 65536 - tonumber(owner:sub(10, 13), 16)
+    local mark = age and string.format(' +%.0f', math.max(0, math.min(age, its_wait / 1000))) or may_have_waiters and ' +' or ''
     redis.call('SET', KEYS[lock], owner .. mark, 'PX', its_ttl)
   end
   return token, failure
