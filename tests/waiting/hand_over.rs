@@ -4,7 +4,7 @@
 use std::{
     sync::{Arc, mpsc},
     thread,
-    time::{Duration, Instant},
+    time::{Duration, Instant, SystemTime},
 };
 
 use distlock::{LockError, LockManager};
@@ -230,4 +230,85 @@ async fn wait_queues_are_used_again_some_time_after_a_refusal() {
     eventually(Duration::from_secs(9), listens).await;
     held.release().await.unwrap();
     gets(waiter).await.release().await.unwrap();
+}
+
+/// The message is late, and the server refuses the queue by the time at which the waiter asks again.
+#[tokio::test]
+async fn a_waiter_that_finds_its_hand_over_by_polling_has_its_whole_ttl_and_keeps_it() {
+    let server = RedisServer::start();
+    let (one, other) = (manager(server.url()).await, manager(server.url()).await);
+    let _held = one.lock("k").acquire().await.unwrap();
+    let waiter = wait_in_queue(&server, &other, 1).await;
+    let (owner, channel) = first_waiter(&server).await;
+    server.command::<()>(&["ACL", "SETUSER", "default", "-time"]).await;
+    // A hand-over of 20 s ago.
+    server.command::<()>(&["SET", "lock:k", &format!("{owner} +"), "PX", "10000"]).await;
+    let guard = gets(waiter).await;
+    let on_server = Duration::from_millis(server.command(&["PTTL", "lock:k"]).await);
+    assert!(guard.remaining() < on_server, "{guard:?}, and the server has {on_server:?}");
+    server.command::<()>(&["PUBLISH", &channel, &format!("- {owner} lock:k")]).await;
+    // The first answer comes behind the message, and the second one behind a release that it has caused.
+    for _ in 0..2 {
+        guard.renew().await.expect("the message does not make its process release the key");
+    }
+}
+
+#[tokio::test]
+async fn a_message_for_an_earlier_wait_is_no_lease() {
+    let server = RedisServer::start();
+    let (one, other) = (manager(server.url()).await, manager(server.url()).await);
+    let _held = one.lock("k").acquire().await.unwrap();
+    let gives_up = wait_in_queue(&server, &other, 1).await;
+    let (owner, channel) = first_waiter(&server).await;
+    gives_up.abort();
+    queue_has(&server, 0).await;
+    let waiter = wait_in_queue(&server, &other, 1).await;
+    other.inspect("k").await.unwrap(); // behind the answer to its question
+    server.command::<()>(&["PUBLISH", &channel, &format!("- {owner} lock:k")]).await;
+    other.inspect("k").await.unwrap(); // behind the message
+    assert!(!waiter.is_finished());
+}
+
+/// The lease of the message has lapsed, and the owner was given the key once more.
+#[tokio::test]
+async fn the_token_of_a_lease_that_is_told_late_is_that_of_the_answer() {
+    let server = RedisServer::start();
+    let (one, other) = (manager(server.url()).await, manager(server.url()).await);
+    let held = one.lock("k").fenced().acquire().await.unwrap();
+    let token = held.fencing_token().unwrap().value();
+    let waiter = wait_for(other.lock("k").fenced().ttl(Duration::from_secs(2)).renew(false));
+    queue_has(&server, 1).await;
+    let (owner, channel) = first_waiter(&server).await;
+    let counter = server.fencing_counter_of("lock:k").await.unwrap();
+    sleep(Duration::from_millis(200)).await;
+    server.command::<()>(&["MSET", &counter, &(token + 3).to_string(), "lock:k", &owner]).await;
+    server.command::<()>(&["PUBLISH", &channel, &format!("{} {owner} lock:k", token + 1)]).await;
+    assert_eq!(gets(waiter).await.fencing_token().unwrap().value(), token + 3);
+}
+
+/// It has waited in its process before its owner token was drawn, and on the server after that.
+#[tokio::test]
+async fn a_holder_that_has_waited_is_shown_since_its_grant() {
+    let server = RedisServer::start();
+    let (one, other) = (manager(server.url()).await, manager(server.url()).await);
+    let held = one.lock("k").acquire().await.unwrap();
+    let first = wait_in_queue(&server, &other, 1).await;
+    let second = wait_for(other.lock("k"));
+    let (mut held, long) = (Some(held), Duration::from_millis(1100));
+    for waiter in [first, second] {
+        sleep(long).await;
+        let before = SystemTime::now();
+        held.take().unwrap().release().await.unwrap();
+        held = Some(gets(waiter).await);
+        let since = one.inspect("k").await.unwrap().unwrap().since.unwrap();
+        assert!((before - long / 2..SystemTime::now() + long / 2).contains(&since), "{since:?}, {before:?}");
+    }
+}
+
+/// The owner and the channel of the first waiter for the key `k`.
+async fn first_waiter(server: &RedisServer) -> (String, String) {
+    let queue = server.wait_queue_of("lock:k").await.unwrap();
+    let entries: Vec<String> = server.command(&["ZRANGE", &queue, "0", "0"]).await;
+    let words: Vec<_> = entries[0].split(' ').collect();
+    (words[..2].join(" "), words[6].to_owned())
 }

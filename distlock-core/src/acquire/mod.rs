@@ -199,10 +199,12 @@ impl Call<'_> {
                 (Event::Failed { is_queued: store.is_queued(&token) }, error.into())
             }
         };
-        // The next question has a fresh owner unless the store has something of this one. On a quorum, what was sent
-        // for a question that failed may still arrive, and must not touch the next one. So even an owner that may
-        // have something is left to the keeper there.
-        if owner.life.step(event, now.at) == Action::Forget || store.releases_failed_acquires() {
+        // The next question has a fresh owner unless the store has something of this one. A release that the store has
+        // sent for a question that failed may still arrive, and must not touch the next one. So even an owner that may
+        // have something is left to the keeper then.
+        if owner.life.step(event, now.at) == Action::Forget
+            || store.releases_failed_acquires() && !store.is_queued(&token)
+        {
             self.see_off(owner);
             *owner = self.new_owner();
         }

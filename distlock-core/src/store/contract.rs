@@ -323,7 +323,7 @@ pub trait Store: Send + Sync + 'static {
 
     /// Whether the store itself releases what an acquire has got that it does not grant, and may go on with
     /// that after its answer, as a quorum does at its nodes. The owner token of such an acquire is then not
-    /// used again, so that what arrives late cannot end a later lease.
+    /// used again unless it [is queued](Self::is_queued), so that what arrives late cannot end a later lease.
     ///
     /// The default is false.
     fn releases_failed_acquires(&self) -> bool {

@@ -322,6 +322,11 @@ impl<C: Connector> Store for RedisStore<C> {
         })
     }
 
+    /// A grant that too few replicas have is given back.
+    fn releases_failed_acquires(&self) -> bool {
+        self.inner.settings.replicas > 0
+    }
+
     fn works_on_any_runtime(&self) -> bool {
         self.keeps_order()
     }

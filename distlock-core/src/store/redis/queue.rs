@@ -115,7 +115,7 @@ impl Link {
         if self.store.settings.replicas == 0 {
             Ok(answer)
         } else {
-            Box::pin(self.replicate(wish, answer)).await
+            Box::pin(self.confirm(wish, answer)).await
         }
     }
 
@@ -132,23 +132,28 @@ impl Link {
         Ok(pinned(|| self.ask(self.entry(wish, Duration::ZERO, NO_CHANNEL), Vec::new())).await?.1)
     }
 
-    /// Lets a grant count when the replicas have it, and gives it back otherwise.
-    ///
-    /// The lease is written once more for that: a grant may be older than any connection, as for an acquire
-    /// that is sent again.
-    async fn replicate(mut self, Wish { owner, ttl, .. }: Wish, answer: Acquired) -> Result<Acquired> {
+    /// Renews a grant, which may be older than the question that it answers. The renewal waits for the replicas that
+    /// must have it, and the grant is given back if they do not.
+    async fn confirm(mut self, Wish { owner, ttl, .. }: Wish, answer: Acquired) -> Result<Acquired> {
         let Acquired::Granted { permit, .. } = answer else { return Ok(answer) };
         self.key = self.key.at_permit(permit);
-        let renewed = self.clone().renew(owner, ttl, None).await;
-        if let Ok(true) = renewed {
-            return Ok(answer);
+        match self.clone().renew(owner, ttl, None).await {
+            Ok(true) => {
+                self.waiters().holds(&owner);
+                Ok(answer)
+            }
+            // It has lapsed.
+            Ok(false) => {
+                self.waiters().falls_back(&owner);
+                Ok(self.busy(None, 0))
+            }
+            Err(error) if error.kind() == StoreErrorKind::NotReplicated => {
+                self.waiters().leaves(&owner);
+                let is_given_back = self.release_alone(owner, None).await.is_ok();
+                Err(if is_given_back { error } else { error.after_unknown_outcome() })
+            }
+            Err(error) => Err(error.after_unknown_outcome()),
         }
-        self.waiters().leaves(&owner);
-        // It has lapsed.
-        let Err(error) = renewed else { return Ok(self.busy(None, 0)) };
-        let is_given_back =
-            error.kind() == StoreErrorKind::NotReplicated && self.release_alone(owner, None).await.is_ok();
-        Err(if is_given_back { error } else { error.after_unknown_outcome() })
     }
 
     /// Asks as a waiter: in the queue if the key has one.
@@ -168,9 +173,10 @@ impl Link {
         {
             return answer;
         }
-        // The owner is in no queue: its caller polls.
-        self.waiters().leaves(&wish.owner);
-        self.take_any(wish).await
+        // The owner polls. If it was in the queue, the lock may be its own by a hand-over of any age.
+        let was_queued = self.waiters().falls_back(&wish.owner);
+        let answer = self.take_any(wish).await?;
+        if was_queued { Box::pin(self.clone().confirm(wish, answer)).await } else { Ok(answer) }
     }
 
     async fn enqueue(&self, wish: Wish, since: Instant, channel: &Channel) -> Result<Acquired> {
@@ -239,14 +245,16 @@ impl Link {
         let named = next.zip(self.connection.channel.as_ref()).and_then(|(next, channel)| {
             let (NextWaiter { owner, ttl, fenced, waiting_since }, sent) = (next, Moment::now());
             let entry = self.entry(Wish { owner, ttl, fenced }, sent.at - waiting_since, &channel.name);
-            self.waiters().try_name(&owner, ttl, &entry, &channel.name).then_some((owner, entry, sent))
+            self.waiters()
+                .try_name(&owner, ttl, &entry, &channel.name)
+                .then_some((owner, entry, sent, channel))
         });
         let ended =
-            self.run_queue((Text(owner), named.as_ref().map_or("", |(_, entry, _)| entry), left)).await;
-        if let Some((next, entry, sent)) = &named {
+            self.run_queue((Text(owner), named.as_ref().map_or("", |(_, entry, ..)| entry), left)).await;
+        if let Some((next, entry, sent, channel)) = &named {
             match &ended {
                 Ok(Some((Standing::Holds, granted))) => {
-                    self.waiters().tell(|| self.key.clone(), next, granted, Some(*sent));
+                    self.waiters().tell(&channel.name, || self.key.clone(), next, granted, Some(*sent));
                 }
                 Ok(Some((Standing::Waits, _))) => self.waiters().note_queued(next, entry, *sent),
                 Ok(Some((Standing::Polls, _))) => self.polls(next),

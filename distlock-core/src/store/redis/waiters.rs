@@ -1,7 +1,7 @@
 //! The owners of this process that wait in queues of a server, or hold what they have waited for.
 //!
-//! An owner is known from its first question until its release is sent. A hand-over to an owner that is not
-//! known is for a caller that has gone, and its key is released again.
+//! An owner is known from its first question until its release is sent, even if it polls meanwhile. A hand-over to an
+//! owner that is not known is for a caller that has gone, and its key is released again.
 
 use std::{
     future::pending,
@@ -159,6 +159,16 @@ impl Waiters {
         });
     }
 
+    /// Called when the owner goes on without its queue, which may still hand it the key. Returns whether it is known.
+    pub(super) fn falls_back(&self, owner: &OwnerToken) -> bool {
+        let known = self.change(owner, |waiter| {
+            if !matches!(waiter.state, State::Polls(_)) {
+                waiter.state = State::Polls(POLLS);
+            }
+        });
+        known.is_some()
+    }
+
     /// Makes an owner ask.
     pub(super) fn must_ask(&self, owner: &OwnerToken) {
         self.change(owner, |waiter| waiter.wake.notify_one());
@@ -172,8 +182,8 @@ impl Waiters {
         });
     }
 
-    /// Called when the owner's release is sent, and when its queue is refused. Gives back the entries that it
-    /// may have in the queue; `None` if it has not waited.
+    /// Called when the owner's release is sent. Gives back the entries that it may have in the queue; `None` if it has
+    /// not waited.
     pub(super) fn leaves(&self, owner: &OwnerToken) -> Option<Vec<String>> {
         if self.number.load(Ordering::Acquire) == 0 {
             return None;
@@ -209,10 +219,11 @@ impl Waiters {
         named.unwrap_or(false)
     }
 
-    /// Takes a lease that a holder of this process has left, or that began later than the owner's latest
-    /// answered question. Without either, the owner asks.
+    /// Takes a lease that was told over a channel's connection: one that a holder of this process has left, or that
+    /// began later than the owner's latest answered question. Without either, the owner asks.
     pub(super) fn tell(
         &self,
+        channel: &str,
         key: impl FnOnce() -> Key,
         owner: &OwnerToken,
         granted: &Acquired,
@@ -229,7 +240,10 @@ impl Waiters {
         if let State::Holds = waiter.state {
             return;
         }
-        if let (Some(since), &Acquired::Granted { fence, permit }) = (left_at.or(waiter.asked), granted) {
+        // What comes over another connection may be older than the latest answer. The channel is compared under the lock
+        // that reads `asked`, which another thread may set at any time.
+        let since = left_at.or(waiter.asked).filter(|_| *waiter.channel == *channel);
+        if let (Some(since), &Acquired::Granted { fence, permit }) = (since, granted) {
             waiter.state =
                 State::Told(HandOver { fence, permit, left_at, ..HandOver::new(since, waiter.ttl) });
         }
@@ -239,12 +253,8 @@ impl Waiters {
     /// Reads a message that came over a channel.
     pub(super) fn message(&self, channel: &str, data: &[Value]) {
         let Some((fence, owner, key)) = parse(data) else { return };
-        // It may be older than the answers over a newer connection.
-        if self.change(&owner, |waiter| *waiter.channel != *channel).unwrap_or(false) {
-            return self.must_ask(&owner);
-        }
         let granted = Acquired::Granted { fence, permit: RedisKey::permit_in(key) };
-        self.tell(|| RedisKey::parse_lock(key), &owner, &granted, None);
+        self.tell(channel, || RedisKey::parse_lock(key), &owner, &granted, None);
     }
 
     /// Makes the owners ask that are told over this channel; `None` stands for all.
@@ -332,7 +342,7 @@ mod tests {
     }
 
     fn tell(waiters: &Waiters, owner: &OwnerToken) {
-        waiters.tell(|| Key::stored("", "k"), owner, &Acquired::granted(None), None);
+        waiters.tell("channel", || Key::stored("", "k"), owner, &Acquired::granted(None), None);
     }
 
     #[tokio::test]
@@ -359,6 +369,16 @@ mod tests {
             waiters.message(channel, &[Value::Nil, Value::BulkString(text.clone().into_bytes())]);
             assert_eq!(matches!(waiters.hint(owner).await, Hint::HandedOver(_)), is_believed, "{channel}");
         }
+    }
+
+    #[test]
+    fn a_waiter_that_has_an_entry_is_not_named_again() {
+        let (waiters, queued, _) = waiting();
+        let (registered, channel) = (OwnerToken::random(), &"channel".into());
+        waiters.asks(&registered, TTL, None, channel);
+        let is_named =
+            [queued, registered, registered].map(|owner| waiters.try_name(&owner, TTL, "new", channel));
+        assert_eq!(is_named, [false, true, false]);
     }
 
     #[test]
