@@ -117,3 +117,16 @@ async fn each_permit_counts_when_the_replicas_have_it() {
     second.release().await.unwrap();
     assert_eq!(in_time(SOON, waiter).await.unwrap().unwrap().permit(), 1);
 }
+
+#[tokio::test]
+async fn work_is_done_when_the_replicas_have_the_note() {
+    let servers = Replicated::start().await;
+    let locks = servers.locks(2).await;
+    let guard = locks.lock("k").once(Duration::from_secs(600)).wait(SOON).acquire().await.unwrap();
+    servers.replicas[0].pause();
+    let released = tokio::spawn(guard.release());
+    tokio::time::sleep(Duration::from_millis(1200)).await;
+    assert!(!released.is_finished() && servers.primary.has("lock:k").await);
+    servers.replicas[0].resume();
+    in_time(SOON, released).await.unwrap().unwrap();
+}

@@ -1,6 +1,8 @@
-//! The permits of a key are in one slot, and move along with it.
+//! The kinds of locks on a cluster. The permits of a key are in one slot, and several keys on several primaries.
 
-use distlock::LockGuard;
+use std::ops::ControlFlow;
+
+use distlock::{LockError, LockGuard};
 use test_support::in_time;
 
 use super::{MINUTE, SOON, connect, is_left_alone, own, shared};
@@ -51,4 +53,52 @@ async fn permits_are_kept_and_released_while_their_slot_moves() {
     let waiter = tokio::spawn(take());
     cluster.end_move(slot, to).await;
     assert_eq!(in_time(SOON, waiter).await.unwrap().unwrap().permit(), 1);
+}
+
+#[tokio::test]
+async fn keys_of_different_primaries_are_taken_together_in_any_order() {
+    let cluster = shared().await;
+    let mut names = Vec::new();
+    for primary in 0..3 {
+        names.push(cluster.name_at("several-", primary).await);
+    }
+    let transfers = async |names: Vec<String>| {
+        let (locks, mut tokens) = (connect(cluster).await, Vec::new());
+        for _ in 0..20 {
+            let guard = locks.lock_all(&names).fenced().wait(SOON).acquire().await.unwrap();
+            let mut of_call: Vec<_> =
+                names.iter().map(|name| (name.clone(), guard.fencing_token_of(name))).collect();
+            of_call.sort();
+            tokens.push(of_call);
+            guard.release().await.unwrap();
+        }
+        tokens
+    };
+    let backwards = names.iter().rev().cloned().collect();
+    let (mut all, others) = tokio::join!(transfers(names), transfers(backwards));
+    all.extend(others);
+    all.sort();
+    // Calls that exclude each other have one order on all keys.
+    assert!(
+        all.windows(2).all(|calls| calls[0].iter().zip(&calls[1]).all(|(one, next)| one < next)),
+        "{all:?}"
+    );
+    is_left_alone(cluster, "several-").await;
+}
+
+#[tokio::test]
+async fn a_leader_does_its_work_once() {
+    let cluster = shared().await;
+    let lead = async || {
+        let locks = &connect(cluster).await;
+        let term = |_| async move {
+            ControlFlow::Break(
+                locks.lock("led-report").once(MINUTE).run_once(async { Ok::<_, ()>(()) }).await,
+            )
+        };
+        in_time(SOON, locks.lock("leader").lead(term)).await.unwrap()
+    };
+    let (one, other) = tokio::join!(lead(), lead());
+    let is_done = |answer: &&Result<_, LockError>| matches!(answer, Err(LockError::AlreadyDone { .. }));
+    assert!(one.is_ok() != other.is_ok() && [&one, &other].iter().any(is_done), "{one:?}, {other:?}");
 }
