@@ -55,12 +55,8 @@ pub struct HandOvers {
 }
 
 /// Prints how long the key is free between the end of a section and the beginning of the next. 16 tasks want
-/// it, in one process or in four. Returns the median for each library, in microseconds.
-pub fn hand_over(
-    names: &[&'static str],
-    server: &RedisServer,
-    processes: usize,
-) -> Outcome<Vec<(&'static str, f64)>> {
+/// it, in one process or in four.
+pub fn hand_over(names: &[&str], server: &RedisServer, processes: usize) -> Outcome<()> {
     println!(
         "{processes} process(es), 16 tasks, one key, 1 ms sections, 5 ms between a task's cycles, {} s",
         CONTENTION.as_secs()
@@ -69,7 +65,6 @@ pub fn hand_over(
         "  {:<22} {:>12} {:>10} {:>11} {:>14} {:>8}",
         "", "p50, us", "p99, us", "of list", "served", "overlaps"
     );
-    let mut medians = Vec::new();
     let mut list = None;
     for name in names {
         let HandOvers { p50, p99, served: [least, most], overlaps } =
@@ -80,9 +75,8 @@ pub fn hand_over(
             p50 / list50,
             p99 / list99,
         );
-        medians.push((*name, p50));
     }
-    Ok(medians)
+    Ok(())
 }
 
 /// Lets the tasks of fresh processes take one key in turn, each over this URL.

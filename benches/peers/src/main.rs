@@ -4,7 +4,7 @@
 //! ```sh
 //! # Everything that has a target, as one table in Markdown; with a number, in so many rounds (9).
 //! cargo run --release --manifest-path benches/peers/Cargo.toml -- all
-//! # All libraries: the tables, and the chart docs/peers.svg.
+//! # All libraries: the tables.
 //! cargo run --release --manifest-path benches/peers/Cargo.toml
 //! # These libraries and the yardsticks only, on one server.
 //! cargo run --release --manifest-path benches/peers/Cargo.toml -- distlock rslock
@@ -37,7 +37,6 @@ use test_support::RedisServer;
 mod all;
 mod aof;
 mod bare_queue;
-mod chart;
 mod client;
 mod cluster;
 mod contended;
@@ -91,12 +90,9 @@ fn main() -> Outcome<()> {
         ["crowd"] => contended::crowd(&RedisServer::start()),
         [] => {
             let server = RedisServer::start();
-            let medians = one_server(&UNCONTENDED, &CONTENDED, &server)?;
+            one_server(&UNCONTENDED, &CONTENDED, &server)?;
             contended::crowd(&server)?;
-            quorum::run()?;
-            let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/peers.svg");
-            let title = "Hand-over of a contended lock, 16 tasks, median (us)";
-            Ok(std::fs::write(file, chart::bars(title, &medians))?)
+            quorum::run()
         }
         _ => {
             let is_named = |name: &str| args.contains(&name.split(',').next().unwrap_or_default());
@@ -104,17 +100,13 @@ fn main() -> Outcome<()> {
             let is_yardstick = |name: &str| ["blocking list", "bare queue"].contains(&name);
             let contended = CONTENDED.into_iter().filter(|name| is_yardstick(name) || is_named(name));
             let [uncontended, contended] = [uncontended.collect::<Vec<_>>(), contended.collect()];
-            one_server(&uncontended, &contended, &RedisServer::start()).map(drop)
+            one_server(&uncontended, &contended, &RedisServer::start())
         }
     }
 }
 
-/// Prints all tables for one server. Returns the median hand-over of each library between four processes.
-fn one_server(
-    uncontended: &[&str],
-    contended: &[&'static str],
-    server: &RedisServer,
-) -> Outcome<Vec<(&'static str, f64)>> {
+/// Prints all tables for one server.
+fn one_server(uncontended: &[&str], contended: &[&str], server: &RedisServer) -> Outcome<()> {
     uncontended::latency(uncontended, server)?;
     uncontended::throughput(uncontended, server)?;
     contended::hand_over(contended, server, 1)?;
