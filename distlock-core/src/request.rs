@@ -540,7 +540,7 @@ impl LockRequest {
     /// Acquires the lock as [`acquire`](Self::acquire) does, and blocks the thread meanwhile: for threads
     /// without a runtime, such as rayon's, and for the closure of `spawn_blocking`.
     ///
-    /// The acquire and the renewals run on the runtime that the manager's
+    /// The acquire runs on the runtime that the manager's
     /// [builder](crate::LockManagerBuilder::runtime) names. Dropping the guard releases the lock, without
     /// blocking and from any thread. The guard may be moved to another thread.
     ///

@@ -102,7 +102,7 @@ async fn note_done(guard: LockGuard) {
 
 async fn acquire(manager: &LockManager, options: &RunOptions) -> Result<LockGuard, LockError> {
     let guard = request(manager, options).acquire().await?;
-    // What another process has handed over is shorter than the ttl, and not confirmed yet.
+    // A lease that was handed over may have only half of its ttl left, and the command is stopped by what is left.
     guard.renew().await?;
     Ok(guard)
 }

@@ -5,7 +5,7 @@
 //! argument. This file has what a client does: it turns each operation into one request, and waits for news.
 //!
 //! The tests run the published contract over it:
-//! [`distlock_store_tests`](https://docs.rs/distlock-store-tests).
+//! `distlock_store_tests`.
 #![forbid(unsafe_code)]
 
 use std::{
