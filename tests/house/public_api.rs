@@ -240,6 +240,9 @@ fn definition(item: &Item, path: &str, gates: &[String]) -> Vec<String> {
                 other => Some(code(other)),
             }));
             lines.sort();
+            let lists = item.attrs.iter().filter_map(|attribute| attribute.meta.require_list().ok());
+            let pointers = lists.filter(|list| code(&list.path).ends_with("auto_impl"));
+            lines.extend(pointers.map(|list| format!("impl for {}", code(&list.tokens))));
             let above = code(&item.supertraits);
             let colon = if above.is_empty() { "" } else { ": " };
             format!("trait {path}{}{colon}{above}", code(&item.generics))
