@@ -213,6 +213,12 @@ pub(crate) struct BreakOptions {
 pub(crate) struct RunOptions {
     /// The key to lock
     pub(crate) key: String,
+    /// Another key to lock, any number of times: the command gets all keys or none
+    ///
+    /// Commands that name the same keys in another order do not block each other. `DISTLOCK_KEY` and `DISTLOCK_FENCE`
+    /// are those of `<KEY>`.
+    #[arg(long, value_name = "KEY", conflicts_with_all = ["permits", "once"])]
+    pub(crate) and: Vec<String>,
     /// How long the lease lasts without renewal, for instance 30s [default: the URL's, or 30s]
     ///
     /// The lease is renewed every third of the ttl. If `distlock` is killed or the host fails, the key stays

@@ -108,7 +108,11 @@ async fn acquire(manager: &LockManager, options: &RunOptions) -> Result<LockGuar
 }
 
 fn request(manager: &LockManager, options: &RunOptions) -> LockRequest {
-    let mut request = manager.lock(&options.key).permits(options.permits.into());
+    let mut request = if options.and.is_empty() {
+        manager.lock(&options.key).permits(options.permits.into())
+    } else {
+        manager.lock_all([&options.key].into_iter().chain(&options.and))
+    };
     if let Some(ttl) = &options.ttl {
         request = request.ttl(ttl.duration);
     }
@@ -151,7 +155,7 @@ async fn to_end(signals: &mut Signals) -> u8 {
 
 /// Runs the command under the lock.
 async fn under(guard: &LockGuard, options: &RunOptions, signals: &mut Signals) -> Result<u8, Failure> {
-    let fence = guard.fencing_token().map(|fence| fence.value().to_string());
+    let fence = guard.fencing_token_of(&options.key).map(|fence| fence.value().to_string());
     let permit = (options.permits > 1).then(|| guard.permit().to_string());
     let variables =
         [("DISTLOCK_KEY", Some(options.key.clone())), ("DISTLOCK_FENCE", fence), ("DISTLOCK_PERMIT", permit)];

@@ -141,6 +141,21 @@ async fn as_many_commands_run_as_there_are_permits() {
 }
 
 #[tokio::test]
+async fn a_command_with_several_keys_gets_all_or_none() {
+    let server = RedisServer::start();
+    let arguments = |key, other, script| ["run", key, "--and", other, "--fenced", "--", "sh", "-c", script];
+    let script = arguments("a", "b", "echo $DISTLOCK_KEY $DISTLOCK_FENCE");
+    let shown = answer(&mut distlock_at(&server.url(), &script)).await.stdout;
+    let counter = server.fencing_counter_of("lock:a").await.unwrap();
+    assert_eq!(shown, format!("a {}\n", server.command::<u64>(&["GET", &counter]).await));
+    let script = arguments("c", "b", "echo ready; exec sleep 1000");
+    let _running = Running::start(&mut distlock_at(&server.url(), &script)).await;
+    let busy = answer(&mut distlock_at(&server.url(), &arguments("a", "b", "true"))).await;
+    assert!(busy.status == 75 && busy.stderr.contains("`b`"), "{}", busy.stderr);
+    assert!(!server.has("lock:a").await && server.has("lock:c").await);
+}
+
+#[tokio::test]
 async fn a_token_of_another_lock_is_not_inherited() {
     let server = RedisServer::start();
     let mut command =
@@ -251,7 +266,7 @@ async fn a_key_without_an_expiry_is_refused_with_the_way_to_free_it() {
 
 #[tokio::test]
 async fn permits_that_no_server_could_give_are_a_wrong_command_line() {
-    for options in [&["0"][..], &["65"], &["2", "--fenced"], &["2", "--once", "20h"]] {
+    for options in [&["0"][..], &["65"], &["2", "--fenced"], &["2", "--once", "20h"], &["2", "--and", "l"]] {
         let arguments = [&["run", "backup", "--permits"], options, &["--", "true"]].concat();
         let refused = answer(&mut distlock_at("memory://", &arguments)).await;
         assert_eq!(refused.status, 64, "{}", refused.stderr);
