@@ -1,8 +1,14 @@
 //! A call that has gone, or a manager that ends, while the answer to a question is under way.
 
-use std::time::Duration;
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
 
-use distlock::{Key, LockError, LockManager, Store, StoreErrorKind};
+use distlock::{
+    Acquired, Holder, Key, LockError, LockManager, MemoryStore, OwnerToken, Store, StoreError,
+    StoreErrorKind, StoreFuture,
+};
 use test_support::{Proxy, RedisServer, eventually, in_time};
 use tokio::time::sleep;
 
@@ -72,4 +78,51 @@ async fn a_key_that_is_handed_to_a_waiter_that_has_left_is_released_again() {
     eventually(SOON, || async { !server.has("lock:k").await }).await;
     let stats: String = server.command(&["INFO", "stats"]).await;
     assert!(stats.contains("expired_keys:0\r\n"), "the key was released and did not lapse");
+}
+
+/// The first acquire hangs in a broken connection. It arrives when the lease of the second one has lapsed and another
+/// owner has had the key, and only then is the second one answered.
+struct Overtaken {
+    store: MemoryStore,
+    steps: [AtomicBool; 2],
+}
+
+impl Store for Overtaken {
+    fn acquire(&self, key: &Key, owner: &OwnerToken, ttl: Duration, fenced: bool) -> StoreFuture<Acquired> {
+        let [answered, late] = [(); 2].map(|()| self.store.acquire(key, owner, ttl, fenced));
+        match self.steps.iter().position(|step| !step.swap(true, Ordering::SeqCst)) {
+            Some(0) => Box::pin(async { Err(StoreError::new(StoreErrorKind::Disconnected, "it is cut")) }),
+            Some(_) => Box::pin(async move {
+                let answer = answered.await;
+                sleep(2 * ttl).await;
+                late.await.and(answer)
+            }),
+            None => answered,
+        }
+    }
+
+    fn renew(&self, key: &Key, owner: &OwnerToken, ttl: Duration) -> StoreFuture<bool> {
+        self.store.renew(key, owner, ttl)
+    }
+
+    fn release(&self, key: &Key, owner: &OwnerToken) -> StoreFuture<bool> {
+        self.store.release(key, owner)
+    }
+
+    fn inspect(&self, key: &Key) -> StoreFuture<Option<Holder>> {
+        self.store.inspect(key)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_fencing_token_of_a_lease_that_has_lapsed_is_not_handed_out() {
+    let (store, ttl) = (MemoryStore::new(), Duration::from_secs(1));
+    let other = LockManager::builder().store(store.clone()).build().unwrap();
+    let locks = LockManager::builder().store(Overtaken { store, steps: Default::default() }).build().unwrap();
+    let call = tokio::spawn(locks.lock("k").fenced().ttl(ttl).wait(SOON).acquire());
+    sleep(ttl * 3 / 2).await;
+    let between = other.lock("k").fenced().acquire().await.unwrap();
+    let token = between.fencing_token();
+    between.release().await.unwrap();
+    assert!(call.await.unwrap().unwrap().fencing_token() > token);
 }

@@ -216,7 +216,9 @@ impl Call<'_> {
     async fn renew_grant(&self, owner: &mut Owner, granted: HandOver) -> Answer {
         let (since, key) = (Moment::now(), self.key.at_permit(granted.permit));
         if self.keeper.shared.store.renew(&key, &owner.token, self.options.ttl).await? {
-            return self.take_grant(owner, &HandOver { since, ..granted });
+            // After a ttl, what was renewed may be another lease of this owner, with a higher fencing token.
+            let is_stale = granted.fence.is_some() && Moment::now().since(granted.since) >= granted.lasts;
+            return self.take_grant(owner, &if is_stale { granted } else { HandOver { since, ..granted } });
         }
         owner.life.step(Event::Refused { is_queued: false }, since.at);
         Err(Refusal::Busy(SeenHolder::default()))
