@@ -344,3 +344,17 @@ async fn a_call_without_wait_gets_a_free_permit_while_another_call_asks_for_one(
     let (waits, tries) = tokio::join!(lock().wait(SOON).acquire(), lock().try_acquire());
     assert_ne!(waits.unwrap().permit(), tries.unwrap().expect("a permit is free").permit());
 }
+
+#[tokio::test]
+async fn a_permit_whose_grant_was_not_heard_of_is_released_on_a_server_without_wait_queues() {
+    let server = RedisServer::start();
+    server.command::<()>(&["ACL", "SETUSER", "default", "resetchannels"]).await;
+    let proxy = Proxy::to(server.port()).await;
+    let locks = manager(proxy.url() + "?response_timeout=200ms&connect_timeout=200ms").await;
+    let _first = locks.lock("k").permits(3).acquire().await.unwrap();
+    proxy.let_replies_flow(false);
+    locks.lock("k").permits(3).acquire().await.unwrap_err();
+    eventually(SOON, async || server.keys().await.len() == 2).await;
+    proxy.let_replies_flow(true);
+    eventually(SOON, async || server.keys().await == ["lock:k"]).await;
+}

@@ -96,7 +96,7 @@ impl Link {
     pub(super) async fn acquire(self, wish: Wish, waits: Option<Enqueue>) -> Result<Acquired> {
         self.may_grant()?;
         let answer = match waits {
-            None => self.take_any(wish).await?,
+            None => self.take_any(wish, Vec::new()).await?,
             // A free key costs what it costs on a store without wait queues.
             Some(enqueue) => {
                 if self.may_be_uncontended()
@@ -124,12 +124,13 @@ impl Link {
         self.key.permits() == 1 && !self.was_held()
     }
 
-    /// Takes the lock, or any of its permits, without a look at the queue.
-    async fn take_any(&self, wish: Wish) -> Result<Acquired> {
+    /// Takes the lock, or any of its permits, without joining the queue. An owner's entries of `before` would get it a
+    /// second permit, and leave the queue.
+    async fn take_any(&self, wish: Wish, before: Vec<String>) -> Result<Acquired> {
         if self.key.permits() == 1 {
             return self.take(wish).await;
         }
-        Ok(pinned(|| self.ask(self.entry(wish, Duration::ZERO, NO_CHANNEL), Vec::new())).await?.1)
+        Ok(pinned(|| self.ask(self.entry(wish, Duration::ZERO, NO_CHANNEL), before)).await?.1)
     }
 
     /// Renews a grant, which may be older than the question that it answers. The renewal waits for the replicas that
@@ -174,9 +175,11 @@ impl Link {
             return answer;
         }
         // The owner polls. If it was in the queue, the lock may be its own by a hand-over of any age.
-        let was_queued = self.waiters().falls_back(&wish.owner);
-        let answer = self.take_any(wish).await?;
-        if was_queued { Box::pin(self.clone().confirm(wish, answer)).await } else { Ok(answer) }
+        let Some(entries) = self.waiters().falls_back(&wish.owner) else {
+            return self.take_any(wish, Vec::new()).await;
+        };
+        let answer = self.take_any(wish, entries).await?;
+        Box::pin(self.clone().confirm(wish, answer)).await
     }
 
     async fn enqueue(&self, wish: Wish, since: Instant, channel: &Channel) -> Result<Acquired> {
@@ -233,7 +236,19 @@ impl Link {
         } else if let Some(next) = next {
             self.waiters().must_ask(&next.owner);
         }
-        pinned(|| self.release_alone(owner, None)).await
+        pinned(|| self.release_any(owner)).await
+    }
+
+    /// Ends the owner's lease without a look at the queue. After an acquire that was not answered, it is not known
+    /// which permit the owner has.
+    async fn release_any(&self, owner: OwnerToken) -> Result<bool> {
+        let (likely, permits) = (self.key.permit(), self.key.permits());
+        for permit in (likely..permits).chain(0..likely) {
+            if (Self { key: self.key.at_permit(permit), ..self.clone() }).release_alone(owner, None).await? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     async fn hand_over(

@@ -159,14 +159,15 @@ impl Waiters {
         });
     }
 
-    /// Called when the owner goes on without its queue, which may still hand it the key. Returns whether it is known.
-    pub(super) fn falls_back(&self, owner: &OwnerToken) -> bool {
-        let known = self.change(owner, |waiter| {
+    /// Called when the owner goes on without its queue, which may still hand it the key. Returns the entries that
+    /// it may have there; `None` if it has not waited.
+    pub(super) fn falls_back(&self, owner: &OwnerToken) -> Option<Vec<String>> {
+        self.change(owner, |waiter| {
             if !matches!(waiter.state, State::Polls(_)) {
                 waiter.state = State::Polls(POLLS);
             }
-        });
-        known.is_some()
+            waiter.entries.clone()
+        })
     }
 
     /// Makes an owner ask.
