@@ -7,9 +7,10 @@ use tokio::{sync::Notify, time::Instant};
 use super::{Acquired, Done, Hint, HintFuture, HolderPages, Store, StoreFuture, notes::Swept};
 use crate::{
     clock::WallClock,
+    error::{StoreError, StoreErrorKind},
     holder::{Holder, HolderId},
     key::Key,
-    limits::MAX_PERMITS,
+    limits::{DEFAULT_TTL, MAX_PERMITS},
     sync::Mutex,
     token::{FencingToken, OwnerToken},
 };
@@ -58,8 +59,19 @@ struct Entry {
     done: Option<Finished>,
     /// The holders that were broken, and until when they cannot take the key again.
     broken: Vec<(HolderId, Instant)>,
-    /// Notified by the next release. Each hint that is waited for has a clone.
+    /// Notified by the next release, and when the fault ends. Each hint that is waited for has a clone.
     freed: Option<Arc<Notify>>,
+    fault: Option<Fault>,
+}
+
+/// What a test lets happen to a key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+#[cfg_attr(not(feature = "testing"), allow(dead_code))]
+pub(crate) enum Fault {
+    /// Another owner holds the key, and renews its lease all the time.
+    Busy,
+    /// Every operation for the key fails.
+    Fails(StoreErrorKind),
 }
 
 struct Lease {
@@ -115,18 +127,30 @@ impl MemoryStore {
         store
     }
 
-    /// The holders of all keys, in no order, and who has done the work of free ones.
-    #[cfg(feature = "testing")]
-    pub(crate) fn all_holders(&self) -> Vec<Holder> {
-        self.holders(&self.keys())
-    }
-
-    fn keys(&self) -> Vec<Key> {
+    pub(crate) fn keys(&self) -> Vec<Key> {
         self.state.lock().entries.values.keys().cloned().collect()
     }
 
-    fn holders(&self, keys: &[Key]) -> Vec<Holder> {
+    /// The holders of the keys, and who has done the work of free ones.
+    pub(crate) fn holders(&self, keys: &[Key]) -> Vec<Holder> {
         keys.iter().flat_map(|key| self.visit(key, |visit| visit.holders())).collect()
+    }
+
+    /// Gives the key the fault that `change` makes of the one that it has, and returns that one.
+    #[cfg(feature = "testing")]
+    pub(crate) fn change_fault(
+        &self,
+        key: &Key,
+        change: impl FnOnce(Option<Fault>) -> Option<Fault>,
+    ) -> Option<Fault> {
+        self.visit(key, |Visit { entry, .. }| {
+            let before = entry.fault;
+            entry.fault = change(before);
+            if before.is_some() {
+                entry.tell_waiters();
+            }
+            before
+        })
     }
 
     /// Does an operation on a key at the first poll.
@@ -136,7 +160,12 @@ impl MemoryStore {
         operation: impl FnOnce(&mut Visit) -> T + Send + 'static,
     ) -> StoreFuture<T> {
         let (store, key) = (self.clone(), key.clone());
-        Box::pin(async move { Ok(store.visit(&key, operation)) })
+        Box::pin(async move {
+            store.visit(&key, |visit| match visit.entry.fault {
+                Some(Fault::Fails(kind)) => Err(StoreError::new(kind, "the test lets the store fail")),
+                _ => Ok(operation(visit)),
+            })
+        })
     }
 
     /// Does an operation on a key now.
@@ -159,16 +188,20 @@ impl Entry {
         self.leases.retain(|lease| lease.ends > now);
         self.broken.retain(|(_, until)| *until > now);
         self.done.take_if(|done| done.until <= now);
-        self.leases.is_empty() && self.broken.is_empty() && self.done.is_none()
+        self.leases.is_empty() && self.broken.is_empty() && self.done.is_none() && self.fault.is_none()
     }
 
     /// Ends the lease that `is_meant`, and tells the waiters.
     fn free(&mut self, is_meant: impl Fn(&Lease) -> bool) -> Option<Lease> {
         let at = self.leases.iter().position(is_meant)?;
+        self.tell_waiters();
+        Some(self.leases.remove(at))
+    }
+
+    fn tell_waiters(&mut self) {
         if let Some(freed) = self.freed.take() {
             freed.notify_waiters();
         }
-        Some(self.leases.remove(at))
     }
 
     /// Ends at the next release. It is made under the lock, so that one before the first poll is not missed.
@@ -197,6 +230,9 @@ impl Visit<'_> {
         fenced: bool,
         proposal: Option<FencingToken>,
     ) -> Acquired {
+        if self.entry.fault == Some(Fault::Busy) {
+            return Acquired::busy(Some(DEFAULT_TTL));
+        }
         if let Some(&Lease { fence, permit, .. }) =
             self.entry.leases.iter().find(|lease| lease.owner == owner)
         {
@@ -347,7 +383,12 @@ impl Store for MemoryStore {
     }
 
     fn inspect(&self, key: &Key) -> StoreFuture<Option<Holder>> {
-        self.change(key, |visit| visit.holder(visit.key.permit()))
+        self.change(key, |visit| match (visit.entry.fault, visit.key.permit()) {
+            (Some(Fault::Busy), 0) => {
+                Some(Holder::unknown(visit.key.name()).with_remaining(Some(DEFAULT_TTL)))
+            }
+            (_, permit) => visit.holder(permit),
+        })
     }
 
     fn list(&self, namespace: &str, prefix: &str) -> HolderPages {
@@ -366,6 +407,9 @@ impl Store for MemoryStore {
 
     fn break_lock(&self, key: &Key, holder: HolderId) -> StoreFuture<bool> {
         self.change(key, move |Visit { entry, now, .. }| {
+            if entry.fault == Some(Fault::Busy) {
+                return false;
+            }
             if entry.done.take_if(|done| HolderId::from(&done.by) == holder).is_some() {
                 return true;
             }
@@ -377,8 +421,8 @@ impl Store for MemoryStore {
 
     fn hint(&self, key: &Key, _owner: &OwnerToken) -> HintFuture {
         self.visit(key, |visit| match visit.free_permit() {
-            None => visit.entry.next_release(),
-            Some(_) => Box::pin(async { Hint::MayBeFree }),
+            Some(_) if visit.entry.fault.is_none() => Box::pin(async { Hint::MayBeFree }),
+            _ => visit.entry.next_release(),
         })
     }
 

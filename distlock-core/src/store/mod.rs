@@ -8,7 +8,7 @@
 
 mod contract;
 pub(crate) mod diagnosis;
-mod memory;
+pub(crate) mod memory;
 mod notes;
 mod quorum;
 #[cfg(feature = "redis")]

@@ -1,22 +1,16 @@
 //! Locks for tests: [`TestLocks`]. Its store is in memory, with the faults that a test sets.
 //! [`errors`] has each error.
 
-use std::{collections::HashMap, fmt, panic::Location, sync::Arc, time::Duration};
+use std::{fmt, panic::Location, time::Duration};
 
-use tokio::{
-    sync::watch,
-    time::{Instant, timeout_at},
-};
+use tokio::time::{Instant, timeout_at};
 
 use crate::{
-    error::{LostReason, StoreError, StoreErrorKind},
-    holder::{Holder, HolderId, HolderKind},
+    error::{LostReason, StoreErrorKind},
+    holder::{Holder, HolderKind},
     key::Key,
-    limits::DEFAULT_TTL,
     manager::LockManager,
-    store::{Acquired, Done, Hint, HintFuture, HolderPages, MemoryStore, Store, StoreFuture},
-    sync::Mutex,
-    token::OwnerToken,
+    store::{MemoryStore, Store, memory::Fault},
 };
 
 pub mod errors;
@@ -60,14 +54,14 @@ const PATIENCE: Duration = Duration::from_secs(1);
 /// ```
 #[derive(Clone)]
 pub struct TestLocks {
-    store: TestStore,
+    store: MemoryStore,
     manager: LockManager,
 }
 
 impl TestLocks {
     /// Makes locks of which none is held.
     pub fn new() -> Self {
-        let store = TestStore::default();
+        let store = MemoryStore::new();
         let manager = LockManager::with_defaults(Box::new(store.clone()));
         manager.shared().test_leases.enable();
         Self { store, manager }
@@ -88,7 +82,7 @@ impl TestLocks {
     /// If the key is empty or longer than 4,096 bytes.
     #[track_caller]
     pub fn busy(&self, key: &str) {
-        self.store.set(self.key(key), FaultKind::Busy);
+        self.store.change_fault(&self.key(key), |_| Some(Fault::Busy));
     }
 
     /// Takes the key from the owner that [`busy`](Self::busy) gave it to. A call that waits for the key is
@@ -98,7 +92,7 @@ impl TestLocks {
     /// If the key is empty or longer than 4,096 bytes.
     #[track_caller]
     pub fn free(&self, key: &str) {
-        self.store.end(&self.key(key), |kind| kind == FaultKind::Busy);
+        self.store.change_fault(&self.key(key), |fault| fault.filter(|fault| *fault != Fault::Busy));
     }
 
     /// Loses the lock on the key with this reason: the lock that is held now, or else the next one that is
@@ -132,7 +126,7 @@ impl TestLocks {
     /// If the key is empty or longer than 4,096 bytes.
     #[track_caller]
     pub fn fail(&self, key: &str, kind: StoreErrorKind) {
-        self.store.set(self.key(key), FaultKind::Fails(kind));
+        self.store.change_fault(&self.key(key), |_| Some(Fault::Fails(kind)));
     }
 
     /// Ends what [`fail`](Self::fail) has begun.
@@ -141,7 +135,7 @@ impl TestLocks {
     /// If the key is empty or longer than 4,096 bytes.
     #[track_caller]
     pub fn recover(&self, key: &str) {
-        self.store.end(&self.key(key), |kind| matches!(kind, FaultKind::Fails(_)));
+        self.store.change_fault(&self.key(key), |fault| fault.filter(|fault| *fault == Fault::Busy));
     }
 
     /// The keys that calls hold, sorted. A key that is [`busy`](Self::busy) is not among them.
@@ -170,7 +164,7 @@ impl TestLocks {
             let until = Instant::now() + PATIENCE;
             loop {
                 // It listens first, so that no release is missed.
-                let release = locks.store.memory.wait_for_change(&key);
+                let release = locks.store.wait_for_change(&key);
                 let held = locks.holders().find(|holder| holder.key == key.name());
                 let Some(remaining) = held.and_then(|holder| holder.remaining) else { return };
                 assert!(
@@ -186,15 +180,15 @@ impl TestLocks {
 
     /// The calls that hold a key.
     fn holders(&self) -> impl Iterator<Item = Holder> {
-        self.store.memory.all_holders().into_iter().filter(|holder| holder.kind != HolderKind::Done)
+        self.store.holders(&self.store.keys()).into_iter().filter(|holder| holder.kind != HolderKind::Done)
     }
 
     /// What holds a key that is not released.
     fn holder(&self, key: &Key) -> String {
-        match (self.manager.shared().test_leases.has_body(key), self.store.fault(key)) {
+        match (self.manager.shared().test_leases.has_body(key), self.store.change_fault(key, |fault| fault)) {
             (Some(true), _) => "a body is still running under it".to_owned(),
             (Some(false), _) => "a guard still holds it".to_owned(),
-            (None, Some(FaultKind::Fails(kind))) => {
+            (None, Some(Fault::Fails(kind))) => {
                 format!("no body and no guard holds it, but its release fails as {kind:?}")
             }
             (None, _) => {
@@ -223,126 +217,5 @@ impl Default for TestLocks {
 impl fmt::Debug for TestLocks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("TestLocks").field("held", &self.held()).finish_non_exhaustive()
-    }
-}
-
-/// A store in memory whose keys can be taken by another owner, and whose operations can fail. A clone is the
-/// same store.
-#[derive(Clone, Default)]
-struct TestStore {
-    memory: MemoryStore,
-    faults: Arc<Mutex<Faults>>,
-}
-
-/// What a test has set for each key. The drop of the sender tells that it has ended.
-type Faults = HashMap<Key, (FaultKind, watch::Sender<()>)>;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum FaultKind {
-    /// Another owner holds the key.
-    Busy,
-    /// Every operation for the key fails.
-    Fails(StoreErrorKind),
-}
-
-impl TestStore {
-    /// Sets a fault in place of the one that the key had.
-    fn set(&self, key: Key, kind: FaultKind) {
-        self.faults.lock().insert(key, (kind, watch::Sender::default()));
-    }
-
-    /// Ends the key's fault, if it `is_meant`.
-    fn end(&self, key: &Key, is_meant: impl Fn(FaultKind) -> bool) {
-        let mut faults = self.faults.lock();
-        if faults.get(key).is_some_and(|(kind, _)| is_meant(*kind)) {
-            faults.remove(key);
-        }
-    }
-
-    fn fault(&self, key: &Key) -> Option<FaultKind> {
-        self.faults.lock().get(key).map(|(kind, _)| *kind)
-    }
-
-    /// An operation in memory, unless the key has a fault when it is first polled. `busy` is the answer for a
-    /// key that another owner holds, if that makes a difference.
-    fn unless_faulty<T: Send + 'static>(
-        &self,
-        key: &Key,
-        busy: Option<T>,
-        operation: StoreFuture<T>,
-    ) -> StoreFuture<T> {
-        let (store, key) = (self.clone(), key.clone());
-        Box::pin(async move {
-            match (store.fault(&key), busy) {
-                (Some(FaultKind::Fails(kind)), _) => {
-                    Err(StoreError::new(kind, "the test lets the store fail"))
-                }
-                (Some(FaultKind::Busy), Some(busy)) => Ok(busy),
-                _ => operation.await,
-            }
-        })
-    }
-}
-
-/// The other owner renews its lease all the time.
-const REMAINING: Duration = DEFAULT_TTL;
-
-impl Store for TestStore {
-    fn grants_permits(&self) -> bool {
-        true
-    }
-
-    fn acquire(&self, key: &Key, owner: &OwnerToken, ttl: Duration, fenced: bool) -> StoreFuture<Acquired> {
-        let busy = Acquired::busy(Some(REMAINING));
-        self.unless_faulty(key, Some(busy), self.memory.acquire(key, owner, ttl, fenced))
-    }
-
-    fn renew(&self, key: &Key, owner: &OwnerToken, ttl: Duration) -> StoreFuture<bool> {
-        self.unless_faulty(key, None, self.memory.renew(key, owner, ttl))
-    }
-
-    fn release(&self, key: &Key, owner: &OwnerToken) -> StoreFuture<bool> {
-        self.unless_faulty(key, None, self.memory.release(key, owner))
-    }
-
-    fn mark_done(
-        &self,
-        key: &Key,
-        owner: &OwnerToken,
-        ttl: Duration,
-        lasts: Duration,
-        result: &str,
-    ) -> StoreFuture<bool> {
-        self.unless_faulty(key, None, self.memory.mark_done(key, owner, ttl, lasts, result))
-    }
-
-    fn done(&self, key: &Key) -> StoreFuture<Option<Done>> {
-        self.unless_faulty(key, None, self.memory.done(key))
-    }
-
-    fn inspect(&self, key: &Key) -> StoreFuture<Option<Holder>> {
-        let other = Holder::unknown(key.name()).with_remaining(Some(REMAINING));
-        self.unless_faulty(key, (key.permit() == 0).then_some(Some(other)), self.memory.inspect(key))
-    }
-
-    fn list(&self, namespace: &str, prefix: &str) -> HolderPages {
-        self.memory.list(namespace, prefix)
-    }
-
-    fn break_lock(&self, key: &Key, holder: HolderId) -> StoreFuture<bool> {
-        self.unless_faulty(key, Some(false), self.memory.break_lock(key, holder))
-    }
-
-    fn hint(&self, key: &Key, owner: &OwnerToken) -> HintFuture {
-        // Made under the lock, so that an end between now and the first poll is not missed. A hint that did
-        // not wait for the end would have waiters ask again at once, without end.
-        let fault = self.faults.lock().get(key).map(|(_, fault)| fault.subscribe());
-        match fault {
-            Some(mut fault) => Box::pin(async move {
-                let _ = fault.changed().await;
-                Hint::MayBeFree
-            }),
-            None => self.memory.hint(key, owner),
-        }
     }
 }
