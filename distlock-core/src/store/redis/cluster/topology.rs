@@ -65,8 +65,7 @@ async fn slots_from(server: &Endpoint, settings: &Settings) -> Result<Vec<Range>
             while_connecting(error, &way.info).before_sending()
         }
     })?;
-    let host = server.host_name();
-    let ranges: Vec<_> = answer.iter().filter_map(|range| parse(range, &host)).collect();
+    let ranges: Vec<_> = answer.iter().filter_map(|range| parse(range, server.host_name())).collect();
     if ranges.is_empty() {
         let detail = "the server knows of no slots, because its cluster is not set up yet";
         return Err(StoreError::new(StoreErrorKind::Unavailable, detail));

@@ -21,8 +21,8 @@ pub(crate) struct Endpoint {
     info: ConnectionInfo,
     /// Host and port, or the path of the socket, for messages: without user name and password.
     pub(crate) address: String,
-    /// The host to connect to, if `info` names the one in the server's certificate. Set by `with_tls`.
-    host: Option<String>,
+    /// The name in the server's certificate, if it is not the host.
+    server_name: Option<String>,
     /// The name of a service and the sentinels that know its primary, which is the server. The endpoint's own
     /// host is not used then.
     pub(in super::super) sentinels: Option<(String, Vec<Self>)>,
@@ -32,7 +32,7 @@ impl Endpoint {
     /// The server of a client.
     pub(crate) fn of(client: &Client) -> Self {
         let info = client.get_connection_info().clone();
-        Self { address: info.addr().to_string(), info, host: None, sentinels: None }
+        Self { address: info.addr().to_string(), info, server_name: None, sentinels: None }
     }
 
     /// The server at one of redis-rs's URLs.
@@ -44,28 +44,30 @@ impl Endpoint {
     }
 
     /// The host that is connected to.
-    pub(in super::super) fn host_name(&self) -> String {
-        match (&self.host, self.info.addr()) {
-            (Some(host), _) | (None, ConnectionAddr::Tcp(host, _) | ConnectionAddr::TcpTls { host, .. }) => {
-                host.clone()
-            }
-            (None, _) => String::new(),
+    pub(in super::super) fn host_name(&self) -> &str {
+        match self.info.addr() {
+            ConnectionAddr::Tcp(host, _) | ConnectionAddr::TcpTls { host, .. } => host,
+            _ => "",
         }
     }
 
     /// Another server, which is reached like this one: a node of the same cluster, or what sentinels name.
-    pub(in super::super) fn of_node(&self, &(ref host, port): &Place) -> Self {
+    pub(in super::super) fn of_node(&self, place: &Place) -> Self {
+        let (host, port) = place.clone();
+        let address = format!("{host}:{port}");
         let addr = match self.info.addr().clone() {
-            // The certificates of all servers have the name that the caller gave.
-            ConnectionAddr::TcpTls { host: name, insecure, tls_params, .. } => {
-                let host = if self.host.is_some() { name } else { host.to_owned() };
+            ConnectionAddr::TcpTls { insecure, tls_params, .. } => {
                 ConnectionAddr::TcpTls { host, port, insecure, tls_params }
             }
-            _ => ConnectionAddr::Tcp(host.to_owned(), port),
+            _ => ConnectionAddr::Tcp(host, port),
         };
-        let host_of_name = self.host.is_some().then(|| host.to_owned());
-        let info = self.info.clone().set_addr(addr);
-        Self { info, address: format!("{host}:{port}"), host: host_of_name, sentinels: None }
+        // The certificates of all servers have the name that the caller gave.
+        Self {
+            info: self.info.clone().set_addr(addr),
+            address,
+            server_name: self.server_name.clone(),
+            sentinels: None,
+        }
     }
 
     /// The same server with certificates of the caller's.
@@ -75,11 +77,8 @@ impl Endpoint {
     #[cfg(feature = "tls")]
     pub(crate) fn with_tls(mut self, tls: &super::super::Tls) -> Result<Self, LockError> {
         let certificates = tls.certificates().map_err(LockError::config)?;
-        let mut addr = self.info.addr().clone();
-        if let (ConnectionAddr::TcpTls { host, .. }, Some(name)) = (&mut addr, &tls.server_name) {
-            self.host = Some(std::mem::replace(host, name.to_owned()));
-        }
-        let client = Client::build_with_tls(self.info.set_addr(addr), certificates);
+        let client = Client::build_with_tls(self.info, certificates);
+        self.server_name.clone_from(&tls.server_name);
         self.info = client.map_err(|error| bad_url(&error))?.get_connection_info().clone();
         Ok(self)
     }
@@ -136,10 +135,11 @@ impl Endpoint {
         if let Some(credentials) = &settings.credentials {
             config = config.set_credentials_provider(credentials.clone());
         }
-        if let Some(host) = &self.host {
-            config = config.set_dns_resolver(OfHost(host.clone()));
+        let mut addr = self.info.addr().clone();
+        if let (ConnectionAddr::TcpTls { host, .. }, Some(name)) = (&mut addr, &self.server_name) {
+            config = config.set_dns_resolver(OfHost(std::mem::replace(host, name.clone())));
         }
-        Way { info: self.info.clone(), config }
+        Way { info: self.info.clone().set_addr(addr), config }
     }
 }
 
