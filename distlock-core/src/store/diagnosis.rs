@@ -2,6 +2,8 @@
 
 use std::{fmt, time::Duration};
 
+use crate::error::{StoreError, StoreErrorKind};
+
 /// What was found out about the servers of a store: see
 /// [`LockManager::diagnose`](crate::LockManager::diagnose).
 ///
@@ -135,8 +137,13 @@ impl ServerDiagnosis {
     }
 
     /// The diagnosis of a server that could not be asked.
-    pub(super) fn broken(name: &str, subject: CheckSubject, finding: String) -> Self {
-        Self { checks: vec![Check::new(subject, CheckState::Broken, finding)], ..Self::new(name) }
+    pub(super) fn failed(name: &str, error: &StoreError) -> Self {
+        let subject = match error.kind() {
+            StoreErrorKind::Unfit => CheckSubject::Kind,
+            StoreErrorKind::ReadOnly => CheckSubject::Role,
+            _ => CheckSubject::Reachable,
+        };
+        Self { checks: vec![Check::new(subject, CheckState::Broken, error.to_string())], ..Self::new(name) }
     }
 
     /// The check of this subject, if it was made.

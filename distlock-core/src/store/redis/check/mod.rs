@@ -274,12 +274,8 @@ impl Gate {
 
     /// What is known of a server to which no connection could be made.
     pub(super) fn without_connection(&self, error: &StoreError) -> ServerDiagnosis {
-        let latest = self.latest.lock().clone();
-        latest.filter(|_| error.kind() == StoreErrorKind::Unfit).unwrap_or_else(|| {
-            let is_replica = error.kind() == StoreErrorKind::ReadOnly;
-            let subject = if is_replica { CheckSubject::Role } else { CheckSubject::Reachable };
-            ServerDiagnosis::broken(self.address(), subject, error.to_string())
-        })
+        let latest = self.latest.lock().clone().filter(|_| error.kind() == StoreErrorKind::Unfit);
+        latest.unwrap_or_else(|| ServerDiagnosis::failed(self.address(), error))
     }
 }
 

@@ -1,8 +1,7 @@
 //! Leases on a Redis or Valkey Cluster: one store of a single server for each primary, and a slot map.
 //!
-//! From the bottom up: [`topology`] asks which server has which slot, [`slots`] keeps the answer, and
-//! [`servers`] brings it up to date. [`routing`] sends a command to the server of its key, and follows the
-//! key.
+//! From the bottom up: [`topology`] asks which server has which slot, and [`servers`] keeps the answer up to
+//! date. [`routing`] sends a command to the server of its key, and follows the key.
 //!
 //! A waiter is told of hand-overs by the primary of its key, over the connection by which it has asked there.
 //! If a slot gets another server, the waiters ask again, and keep their times of arrival. While a slot moves
@@ -11,11 +10,10 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 mod routing;
 mod servers;
-mod slots;
 mod topology;
 
 use self::servers::Servers;
@@ -28,8 +26,8 @@ use crate::{
     holder::{Holder, HolderId},
     key::Key,
     store::{
-        Acquired, Diagnosis, DiagnosisFuture, Done, Enqueue, HintFuture, HolderPages, NextWaiter, Store,
-        StoreFuture, settings::Settings,
+        Acquired, Diagnosis, DiagnosisFuture, Done, Enqueue, HintFuture, HolderPages, NextWaiter,
+        ServerDiagnosis, Store, StoreFuture, settings::Settings,
     },
     token::{FencingToken, OwnerToken},
 };
@@ -77,7 +75,7 @@ impl ClusterStore {
         }
         let servers = Arc::new(Servers::new(seeds, settings));
         let weak = Arc::downgrade(&servers);
-        servers.slots.waiters.release_unwanted_by(move || weak.upgrade().map(|servers| Self { servers }));
+        servers.waiters.release_unwanted_by(move || weak.upgrade().map(|servers| Self { servers }));
         Ok(Self { servers })
     }
 
@@ -85,20 +83,18 @@ impl ClusterStore {
     /// primaries that answer are fit for locks.
     pub(crate) async fn probe(&self) -> Result<(), StoreError> {
         self.servers.refresh(None).await?;
-        let nodes = self.servers.slots.nodes();
+        let nodes = self.servers.primaries();
         let probes = nodes.iter().map(|node| async {
-            let probed = timeout(PROBE_PATIENCE, node.store.probe()).await;
-            probed.unwrap_or_else(|_| Err(StoreError::timed_out().at(node.store.address())))
+            let probed = timeout(PROBE_PATIENCE, node.probe()).await;
+            probed.unwrap_or_else(|_| Err(StoreError::timed_out().at(node.address())))
         });
-        let (mut any_answers, mut failure) = (false, None);
-        for probe in join_all(probes).await {
-            match probe {
-                Ok(()) => any_answers = true,
-                Err(error) if error.kind() == StoreErrorKind::Unfit => return Err(error),
-                Err(error) => failure = Some(error),
-            }
-        }
-        failure.filter(|_| !any_answers).map_or(Ok(()), Err)
+        // One primary that is unfit decides. Otherwise one that answers is enough.
+        let rank = |probed: &Result<(), StoreError>| match probed {
+            Err(error) if error.kind() == StoreErrorKind::Unfit => 0,
+            Ok(()) => 1,
+            Err(_) => 2,
+        };
+        join_all(probes).await.into_iter().min_by_key(rank).unwrap_or(Ok(()))
     }
 
     /// Runs an operation at the server of its key, wherever that is.
@@ -119,7 +115,7 @@ impl ClusterStore {
     }
 
     fn waiters(&self) -> &Arc<Waiters> {
-        &self.servers.slots.waiters
+        &self.servers.waiters
     }
 }
 
@@ -131,9 +127,9 @@ impl Store for ClusterStore {
     }
 
     fn register_waiter(&self, key: &Key, owner: &OwnerToken) -> bool {
-        let (slots, slot) = (&self.servers.slots, slot_of(key));
-        !slots.is_moving(slot, Instant::now)
-            && slots.node_of(slot).is_some_and(|node| node.store.register_waiter(key, owner))
+        let slot = slot_of(key);
+        !self.servers.is_moving(slot)
+            && self.servers.node_of(slot).is_some_and(|node| node.register_waiter(key, owner))
     }
 
     fn hint(&self, _key: &Key, owner: &OwnerToken) -> HintFuture {
@@ -144,13 +140,14 @@ impl Store for ClusterStore {
         let servers = Arc::clone(&self.servers);
         Box::pin(async move {
             let asked = servers.refresh(None).await;
-            let nodes = servers.slots.nodes();
-            let diagnoses = join_all(nodes.iter().map(|node| node.store.diagnose())).await;
-            let mut diagnosis = Diagnosis::new(diagnoses.into_iter().flat_map(|one| one.servers).collect());
+            let nodes = servers.primaries();
+            let diagnoses = join_all(nodes.iter().map(Store::diagnose)).await;
+            let mut found: Vec<_> = diagnoses.into_iter().flat_map(|one| one.servers).collect();
+            // No server tells the map.
             if let Err(error) = asked {
-                diagnosis.servers.extend(servers.without_map(&error));
+                found.extend(servers.seeds.iter().map(|seed| ServerDiagnosis::failed(&seed.address, &error)));
             }
-            diagnosis
+            Diagnosis::new(found)
         })
     }
 
@@ -165,7 +162,7 @@ impl Store for ClusterStore {
                     lists
                 } else {
                     servers.refresh(None).await?;
-                    servers.slots.nodes().iter().map(|node| node.store.list(&namespace, &prefix)).collect()
+                    servers.primaries().iter().map(|node| node.list(&namespace, &prefix)).collect()
                 };
                 while let Some(pages) = lists.last_mut() {
                     if let Some(page) = pages.next_page().await? {

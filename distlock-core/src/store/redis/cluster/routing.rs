@@ -16,8 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     super::{RedisStore, errors::Redirect, link::Form},
-    servers::{Servers, look_for_failover, refresh_soon},
-    slots::Node,
+    servers::{Node, Servers},
 };
 use crate::{
     backoff::Backoff,
@@ -30,19 +29,6 @@ const PATIENCE: Duration = Duration::from_millis(200);
 /// How many redirects are followed without a pause.
 const REDIRECTS: u32 = 4;
 
-/// What an error means for a command.
-enum Verdict {
-    /// The slot is at another server.
-    Again,
-    /// The key may be at the server to which the slot is moving.
-    AtTarget(Arc<Node>),
-    /// The slot is moving.
-    Moving(StoreError),
-    /// The cluster may do the command in a moment.
-    Wait(StoreError),
-    Fail(StoreError),
-}
-
 /// Sends a command to the server that has the key's slot, in the form that the server does now.
 pub(super) async fn send<T>(
     servers: &Arc<Servers>,
@@ -53,98 +39,80 @@ pub(super) async fn send<T>(
     // The server to which the slot is moving, if the key is there already.
     let mut target = None;
     loop {
-        let (node, form) = match target.take() {
-            Some(node) => (node, Form::Importing),
-            None if servers.slots.is_moving(slot, Instant::now) => {
-                (server_of(servers, slot, &mut tries).await?, Form::Migrating)
-            }
-            None => (server_of(servers, slot, &mut tries).await?, Form::Plain),
+        let form = match target {
+            Some(_) => Form::Importing,
+            None if servers.is_moving(slot) => Form::Migrating,
+            None => Form::Plain,
         };
-        let error = match command(&node.store, form).await {
+        let Some(node) = target.take().or_else(|| servers.node_of(slot)) else {
+            servers.refresh(None).await?;
+            if servers.node_of(slot).is_none() {
+                let detail = format!(
+                    "no server of the cluster has the key's slot {slot}; `CLUSTER SLOTS` shows which ones are missing"
+                );
+                tries.pause(StoreError::new(StoreErrorKind::Unavailable, detail)).await?;
+            }
+            continue;
+        };
+        let error = match command(&node, form).await {
             Ok(answer) => return Ok(answer),
             Err(error) => error,
         };
-        match judge(servers, slot, &node, error).await {
-            Verdict::Again => tries.redirected().await?,
-            // Redis 6.2 also says so if it has the lock and lacks a companion.
-            Verdict::AtTarget(_) | Verdict::Moving(_) if form == Form::Plain => {}
-            Verdict::AtTarget(node) => {
-                tries.redirected().await?;
-                target = Some(node);
+        let redirect = error.cause::<Redirect>();
+        match redirect {
+            Some(Redirect::Moved { .. } | Redirect::Down) => servers.refresh_soon(),
+            Some(_) => servers.note_moving(slot),
+            None => {}
+        }
+        match redirect {
+            Some(Redirect::Moved { slot, address }) => {
+                if let Some(owner) = servers.node_at(address, &node, *slot) {
+                    servers.note_moved(*slot, owner);
+                    tries.redirected().await?;
+                } else {
+                    let detail = format!(
+                        "the server answered that the key's slot is at `{address}`, which is no address"
+                    );
+                    tries.pause(StoreError::new(StoreErrorKind::Unavailable, detail)).await?;
+                }
             }
-            Verdict::Moving(error) | Verdict::Wait(error) => tries.pause(error).await?,
-            Verdict::Fail(error) => return Err(error),
+            // The form that names one key comes first: Redis 6.2 also says `ASK` if it has the lock and lacks a
+            // companion.
+            Some(Redirect::MayBeAt { .. } | Redirect::TryAgain) if form == Form::Plain => {}
+            Some(Redirect::MayBeAt { address }) => {
+                target = servers.node_at(address, &node, slot);
+                match target {
+                    Some(_) => tries.redirected().await?,
+                    None => tries.pause(error).await?,
+                }
+            }
+            Some(Redirect::TryAgain | Redirect::Down) => tries.pause(error).await?,
+            Some(Redirect::HalfWay) => {
+                let detail = "the server stopped a script in its middle, because the key's slot is moving";
+                return Err(StoreError::new(StoreErrorKind::Disconnected, detail).with_source(error));
+            }
+            None if is_replaced(servers, slot, &node, error.kind()).await => tries.redirected().await?,
+            None => return Err(error),
         }
     }
 }
 
-/// The server that has the slot.
-async fn server_of(servers: &Arc<Servers>, slot: u16, tries: &mut Tries) -> Result<Arc<Node>, StoreError> {
-    loop {
-        if let Some(node) = servers.slots.node_of(slot) {
-            return Ok(node);
-        }
-        servers.refresh(None).await?;
-        if servers.slots.node_of(slot).is_none() {
-            let detail = format!(
-                "no server of the cluster has the key's slot {slot}; `CLUSTER SLOTS` shows which ones are missing"
-            );
-            tries.pause(StoreError::new(StoreErrorKind::Unavailable, detail)).await?;
-        }
-    }
-}
-
-/// Says what an error means, and brings the map up to date.
-async fn judge(servers: &Arc<Servers>, slot: u16, node: &Arc<Node>, error: StoreError) -> Verdict {
-    match Redirect::behind(&error) {
-        Some(Redirect::Moved { slot, address }) => {
-            let Some(owner) = servers.node_at(address, node, *slot) else {
-                refresh_soon(servers);
-                let detail =
-                    format!("the server answered that the key's slot is at `{address}`, which is no address");
-                return Verdict::Wait(StoreError::new(StoreErrorKind::Unavailable, detail));
-            };
-            servers.slots.learn(*slot, &owner);
-            refresh_soon(servers);
-            Verdict::Again
-        }
-        Some(Redirect::MayBeAt { address }) => {
-            servers.slots.note_moving(slot, Instant::now());
-            servers.node_at(address, node, slot).map_or(Verdict::Wait(error), Verdict::AtTarget)
-        }
-        Some(Redirect::TryAgain) => {
-            servers.slots.note_moving(slot, Instant::now());
-            Verdict::Moving(error)
-        }
-        Some(Redirect::HalfWay) => {
-            servers.slots.note_moving(slot, Instant::now());
-            let detail = "the server stopped a script in its middle, because the key's slot is moving";
-            Verdict::Fail(StoreError::new(StoreErrorKind::Disconnected, detail).with_source(error))
-        }
-        Some(Redirect::Down) => {
-            refresh_soon(servers);
-            Verdict::Wait(error)
-        }
-        None => judge_failure(servers, slot, node, error).await,
-    }
-}
-
-/// Says what an error means that is not the cluster's answer.
-async fn judge_failure(servers: &Arc<Servers>, slot: u16, node: &Arc<Node>, error: StoreError) -> Verdict {
+/// Whether the server has executed nothing, and the slot has another one now. Otherwise a server that does not
+/// answer is watched for a failover.
+async fn is_replaced(servers: &Arc<Servers>, slot: u16, node: &Node, failure: StoreErrorKind) -> bool {
     use StoreErrorKind::{Disconnected, ReadOnly, TimedOut, Unreachable};
-    match error.kind() {
-        // Nothing was executed.
+    match failure {
         Unreachable | ReadOnly => {
             let _ = servers.refresh(Some(node)).await;
-            if servers.slots.node_of(slot).is_some_and(|owner| !Arc::ptr_eq(&owner, node)) {
-                return Verdict::Again;
+            if servers.node_of(slot).is_some_and(|owner| !Arc::ptr_eq(&owner, node)) {
+                return true;
             }
-            look_for_failover(servers, node);
+            servers.look_for_failover(node);
         }
-        Disconnected | TimedOut => look_for_failover(servers, node),
+        Disconnected | TimedOut => servers.look_for_failover(node),
         _ => {}
     }
-    Verdict::Fail(error)
+    false
 }
 
 /// How often a command was sent again.

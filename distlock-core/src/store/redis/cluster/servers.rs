@@ -1,9 +1,17 @@
-//! The servers of a cluster: the slot map, and how it is brought up to date.
+//! The servers of a cluster: which one has which slot as far as this process knows, and how that map is brought
+//! up to date.
+//!
+//! The map may be wrong at any time, because slots move. A server that does not have a slot answers where the slot
+//! is, so that an entry that is out of date costs a round trip and nothing else.
 //!
 //! The map is asked for anew when a server says that a slot has moved, and when a server cannot be reached.
 //! The tasks of one runtime share one question. Runtimes do not wait for each other's.
 
-use std::{collections::HashSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet, HashSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use tokio::{
     sync::Mutex as AsyncMutex,
@@ -14,34 +22,56 @@ use super::{
     super::{
         RedisStore,
         connect::endpoint::{Endpoint, Place},
+        keys::SLOTS,
+        waiters::Waiters,
     },
-    slots::{Node, SlotMap},
-    topology,
+    topology::{self, Range},
 };
 use crate::{
-    error::{StoreError, StoreErrorKind},
+    error::StoreError,
     runtime::PerRuntime,
     seam,
     store::{
-        CheckSubject, ServerDiagnosis,
+        notes::Notes,
         settings::{Role, Settings},
     },
     sync::Mutex,
 };
 
+/// How long after a server's answer a slot counts as moving. After that, the whole form of a command is tried
+/// again.
+const MOVING_FOR: Duration = Duration::from_millis(500);
 /// An answer that came this short a time ago is as good as another one.
 const FRESH: Duration = Duration::from_millis(50);
 /// How often the map is asked for while a server cannot be reached, and for how long.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 const LOOK_FOR: Duration = Duration::from_secs(20);
 
+/// A primary of a cluster.
+pub(super) type Node = Arc<RedisStore>;
+
 /// The servers of a cluster.
+#[derive(Default)]
 pub(super) struct Servers {
-    pub(super) slots: SlotMap,
     /// The servers that the caller named. At least one.
-    seeds: Vec<Endpoint>,
+    pub(super) seeds: Vec<Endpoint>,
     pub(super) settings: Settings,
+    /// They ask again after each change: a slot has another server, or has begun to move.
+    pub(super) waiters: Arc<Waiters>,
+    map: Mutex<Map>,
+    /// The slots that were said to be moving.
+    moving: Notes<u16, ()>,
     questions: Arc<PerRuntime<Arc<Question>>>,
+}
+
+/// Which server has which slot.
+#[derive(Default)]
+struct Map {
+    primaries: BTreeMap<Place, Node>,
+    /// All servers, replicas among them.
+    places: BTreeSet<Place>,
+    /// The primary of each slot. Empty before the first answer.
+    of_slot: Vec<Option<Node>>,
 }
 
 /// How one runtime brings the map up to date.
@@ -55,30 +85,88 @@ struct Question {
 
 impl Servers {
     pub(super) fn new(seeds: Vec<Endpoint>, settings: Settings) -> Self {
-        Self { slots: SlotMap::default(), seeds, settings, questions: Arc::default() }
+        Self { seeds, settings, ..Self::default() }
+    }
+
+    /// The server that has the slot.
+    pub(super) fn node_of(&self, slot: u16) -> Option<Node> {
+        self.map.lock().of_slot.get(usize::from(slot))?.clone()
+    }
+
+    pub(super) fn primaries(&self) -> Vec<Node> {
+        self.map.lock().primaries.values().cloned().collect()
     }
 
     /// The server at an address of a redirect, `host:port`. A host that is not said is that of the server
     /// that has answered. One that the cluster does not know is found by its port, if no other has that port.
-    pub(super) fn node_at(&self, address: &str, answered: &Node, slot: u16) -> Option<Arc<Node>> {
+    pub(super) fn node_at(&self, address: &str, answered: &Node, slot: u16) -> Option<Node> {
         let (host, port) = address.rsplit_once(':')?;
-        let port = port.parse().ok()?;
         if host == topology::UNKNOWN_HOST {
-            let mut others = self.slots.nodes();
-            others.retain(|node| node.place.1 == port && node.place != answered.place);
+            let mut others = self.primaries();
+            others.retain(|node| {
+                node.address().ends_with(&format!(":{port}")) && node.address() != answered.address()
+            });
             return others.pop().filter(|_| others.is_empty());
         }
-        let host = if host.is_empty() { &answered.place.0 } else { host };
-        let place = (host.to_owned(), port);
-        Some(self.slots.find_or_add(&place, || self.make_node(&place, slot)))
+        let host = if host.is_empty() { answered.address().rsplit_once(':')?.0 } else { host };
+        Some(self.primary_at(&mut self.map.lock(), &(host.to_owned(), port.parse().ok()?), slot))
     }
 
-    /// Only settings can be refused, and those were checked with the cluster.
-    fn make_node(&self, place: &Place, slot: u16) -> Arc<Node> {
-        let endpoint = self.seeds[0].of_node(place);
-        let settings = self.settings.of(Role::ClusterNode { slot });
-        let store = RedisStore::with_waiters(endpoint, settings, Arc::clone(&self.slots.waiters));
-        Arc::new(Node { store, place: place.clone() })
+    /// The primary at a place, which has the slot. One that is not known is made, and kept until the next map: a
+    /// server that gets its first slot is named for each of the slot's keys.
+    fn primary_at(&self, map: &mut Map, place: &Place, slot: u16) -> Node {
+        let make = || {
+            let settings = Settings { role: Role::ClusterNode { slot }, ..self.settings.clone() };
+            RedisStore::with_waiters(self.seeds[0].of_node(place), settings, Arc::clone(&self.waiters)).into()
+        };
+        Arc::clone(map.primaries.entry(place.clone()).or_insert_with(make))
+    }
+
+    /// Notes that the slot has moved to this server.
+    pub(super) fn note_moved(&self, slot: u16, node: Node) {
+        self.moving.forget(&slot);
+        if let Some(of_slot) = self.map.lock().of_slot.get_mut(usize::from(slot)) {
+            *of_slot = Some(node);
+        }
+        self.waiters.wake(None);
+    }
+
+    /// Notes that a server has said that the slot is moving.
+    pub(super) fn note_moving(&self, slot: u16) {
+        if !self.is_moving(slot) {
+            self.waiters.wake(None);
+        }
+        let now = Instant::now();
+        self.moving.note(&slot, (), now, now + MOVING_FOR);
+    }
+
+    /// Whether the slot was said to be moving a short time ago.
+    pub(super) fn is_moving(&self, slot: u16) -> bool {
+        self.moving.get(&slot, Instant::now).is_some()
+    }
+
+    /// Replaces the map by what a server has said.
+    fn replace(&self, ranges: Vec<Range>) {
+        let mut map = self.map.lock();
+        let mut new = Map { of_slot: vec![None; usize::from(SLOTS)], ..Map::default() };
+        for Range { first, last, primary, replicas } in ranges {
+            let node = self.primary_at(&mut map, &primary, first);
+            for slot in first..=last.min(SLOTS - 1) {
+                new.of_slot[usize::from(slot)] = Some(Arc::clone(&node));
+            }
+            new.primaries.insert(primary.clone(), node);
+            new.places.insert(primary);
+            new.places.extend(replicas);
+        }
+        let identity = |node: &Option<Node>| node.as_ref().map(Arc::as_ptr);
+        let has_changed = map.of_slot.iter().map(identity).ne(new.of_slot.iter().map(identity));
+        let old = std::mem::replace(&mut *map, new);
+        drop(map);
+        // Outside the lock: dropping a store closes its connections.
+        drop(old);
+        if has_changed {
+            self.waiters.wake(None);
+        }
     }
 
     /// Asks for the map, unless the answer to another task's question comes first or came just now. A server
@@ -92,8 +180,7 @@ impl Servers {
             if answered.is_some_and(|at| at + FRESH > asked_at) {
                 return Ok(());
             }
-            let ranges = topology::ask_one_of(self.candidates(suspect), &self.settings).await?;
-            self.slots.replace(ranges, |place, slot| self.make_node(place, slot));
+            self.replace(topology::ask_one_of(self.candidates(suspect), &self.settings).await?);
             *answered = Some(Instant::now());
             Ok(())
         });
@@ -102,60 +189,51 @@ impl Servers {
 
     /// The servers that may tell the map: in random order the known ones, then those that the caller named.
     fn candidates(&self, suspect: Option<&Node>) -> Vec<Endpoint> {
-        let mut known = Vec::from_iter(self.slots.servers());
-        known.sort_by_cached_key(|place| {
-            (suspect.is_some_and(|node| node.place == *place), seam::fraction().to_bits())
+        let mut servers: Vec<_> =
+            self.map.lock().places.iter().map(|place| self.seeds[0].of_node(place)).collect();
+        servers.sort_by_cached_key(|server| {
+            (suspect.is_some_and(|node| node.address() == server.address), seam::fraction().to_bits())
         });
-        let known = known.iter().map(|place| self.seeds[0].of_node(place));
-        known.chain(self.seeds.iter().cloned()).collect()
-    }
-
-    /// What is known if no server tells the map.
-    pub(super) fn without_map(&self, error: &StoreError) -> Vec<ServerDiagnosis> {
-        let is_unfit = error.kind() == StoreErrorKind::Unfit;
-        let subject = if is_unfit { CheckSubject::Kind } else { CheckSubject::Reachable };
-        self.seeds
-            .iter()
-            .map(|seed| ServerDiagnosis::broken(&seed.address, subject, error.to_string()))
-            .collect()
+        servers.extend_from_slice(&self.seeds);
+        servers
     }
 
     fn question(&self) -> Result<Arc<Question>, StoreError> {
         self.questions.get_or_make(|| Ok(Arc::default()))
     }
-}
 
-/// Asks for the map in the background: a slot has moved, and others may have moved with it.
-pub(super) fn refresh_soon(servers: &Arc<Servers>) {
-    let servers = Arc::clone(servers);
-    seam::spawn_here(async move {
-        // Each slot whose entry is out of date says so again.
-        let _ = servers.refresh(None).await;
-    });
-}
-
-/// Asks for the map again and again while the server cannot be reached and has slots, so that waiters of
-/// its keys hear of a failover when it happens.
-pub(super) fn look_for_failover(servers: &Arc<Servers>, node: &Arc<Node>) {
-    let Ok(question) = servers.question() else { return };
-    let address = node.store.address().to_owned();
-    if !question.watched.lock().insert(address.clone()) {
-        return;
+    /// Asks for the map in the background: a slot has moved, and others may have moved with it.
+    pub(super) fn refresh_soon(self: &Arc<Self>) {
+        let servers = Arc::clone(self);
+        seam::spawn_here(async move {
+            // Each slot whose entry is out of date says so again.
+            let _ = servers.refresh(None).await;
+        });
     }
-    let (servers, node) = (Arc::downgrade(servers), Arc::downgrade(node));
-    let reachable_or_replaced = async move {
-        loop {
-            sleep(LOOK_EVERY.mul_f64(0.5 + seam::fraction())).await;
-            let (Some(servers), Some(node)) = (servers.upgrade(), node.upgrade()) else { return };
-            let _ = servers.refresh(Some(&node)).await;
-            let has_slots = servers.slots.nodes().iter().any(|known| Arc::ptr_eq(known, &node));
-            if !has_slots || node.store.probe().await.is_ok() {
-                return;
-            }
+
+    /// Asks for the map again and again while the server cannot be reached and has slots, so that waiters of
+    /// its keys hear of a failover when it happens.
+    pub(super) fn look_for_failover(self: &Arc<Self>, node: &Node) {
+        let Ok(question) = self.question() else { return };
+        let address = node.address().to_owned();
+        if !question.watched.lock().insert(address.clone()) {
+            return;
         }
-    };
-    seam::spawn_here(async move {
-        let _ = timeout(LOOK_FOR, reachable_or_replaced).await;
-        question.watched.lock().remove(&address);
-    });
+        let (servers, node) = (Arc::downgrade(self), Arc::downgrade(node));
+        let reachable_or_replaced = async move {
+            loop {
+                sleep(LOOK_EVERY.mul_f64(0.5 + seam::fraction())).await;
+                let (Some(servers), Some(node)) = (servers.upgrade(), node.upgrade()) else { return };
+                let _ = servers.refresh(Some(&node)).await;
+                let has_slots = servers.primaries().iter().any(|known| Arc::ptr_eq(known, &node));
+                if !has_slots || node.probe().await.is_ok() {
+                    return;
+                }
+            }
+        };
+        seam::spawn_here(async move {
+            let _ = timeout(LOOK_FOR, reachable_or_replaced).await;
+            question.watched.lock().remove(&address);
+        });
+    }
 }
