@@ -4,8 +4,6 @@ use std::{fmt, time::Duration};
 
 use tokio::runtime::Handle;
 
-#[cfg(feature = "redis")]
-use super::url::servers::{of_client, of_connection};
 use super::{
     handle::LockManager,
     overrides::Overrides,
@@ -14,8 +12,13 @@ use super::{
 use crate::{
     error::LockError,
     events,
-    limits::{DEFAULT_TTL, GrantDelay, check_grant_delay, check_ttl},
+    limits::{DEFAULT_TTL, check_grant_delay, check_ttl},
     store::{MemoryStore, QuorumStore, Store, settings::Settings},
+};
+#[cfg(feature = "redis")]
+use {
+    super::url::servers::one,
+    crate::store::{RedisStore, redis::Endpoint},
 };
 
 impl LockManager {
@@ -161,7 +164,7 @@ impl LockManager {
     where
         C: redis::aio::ConnectionLike + Clone + Send + Sync + 'static,
     {
-        Self::with_defaults(Box::new(crate::store::RedisStore::from_connection(
+        Self::with_defaults(Box::new(RedisStore::from_connection(
             connection,
             Settings { namespace: Some(crate::limits::DEFAULT_NAMESPACE.to_owned()), ..Settings::default() },
         )))
@@ -204,8 +207,8 @@ type Opener = Box<dyn FnOnce(Settings) -> Result<Opened, LockError> + Send + Syn
 
 enum StoreChoice {
     Url(String),
-    /// With the scheme of a client of redis-rs; without one for a connection or a store of the caller's.
-    Opener(Option<Scheme>, Opener),
+    /// A client of redis-rs, a connection or a store.
+    Opener(Kind, Opener),
 }
 
 impl LockManagerBuilder {
@@ -234,7 +237,8 @@ impl LockManagerBuilder {
     /// # runtime.block_on(example()).unwrap();
     /// ```
     pub fn store(mut self, store: impl Store) -> Self {
-        self.choice = Some(StoreChoice::Opener(None, Box::new(move |_| Ok((Box::new(store), None)))));
+        self.choice =
+            Some(StoreChoice::Opener(Kind::Callers, Box::new(move |_| Ok((Box::new(store), None)))));
         self
     }
 
@@ -253,9 +257,10 @@ impl LockManagerBuilder {
     /// ```
     #[cfg(feature = "redis")]
     pub fn client(mut self, client: redis::Client) -> Self {
-        let open = move |settings| of_client(&client, settings);
-        self.choice =
-            Some(StoreChoice::Opener(Some(Scheme { kind: Kind::Server, has_tls: false }), Box::new(open)));
+        let open = move |settings: Settings| {
+            RedisStore::at(Endpoint::of(&client).with_login(&settings.login)?, settings).map(one)
+        };
+        self.choice = Some(StoreChoice::Opener(Kind::Server, Box::new(open)));
         self
     }
 
@@ -283,8 +288,8 @@ impl LockManagerBuilder {
     where
         C: redis::aio::ConnectionLike + Clone + Send + Sync + 'static,
     {
-        let open = move |settings| Ok(of_connection(connection, settings));
-        self.choice = Some(StoreChoice::Opener(None, Box::new(open)));
+        let open = move |settings| Ok(one(RedisStore::from_connection(connection, settings)));
+        self.choice = Some(StoreChoice::Opener(Kind::Callers, Box::new(open)));
         self
     }
 
@@ -551,28 +556,23 @@ impl LockManagerBuilder {
         let (scheme, open): (_, Opener) = match self.choice {
             Some(StoreChoice::Url(url)) => {
                 let url = StoreUrl::parse(&url, &mut self.overrides).map_err(LockError::config)?;
-                (Some(url.scheme), Box::new(|settings| url.make_store(settings)))
+                (url.scheme, Box::new(|settings| url.make_store(settings)))
             }
-            Some(StoreChoice::Opener(scheme, open)) => (scheme, open),
+            Some(StoreChoice::Opener(kind, open)) => (Scheme { kind, has_tls: false }, open),
             None => {
                 let reason = format!("no store was named; call `.url(..)` with {KNOWN}, or `.store(..)`");
                 return Err(LockError::config(reason));
             }
         };
         let ttl = self.overrides.ttl.unwrap_or(DEFAULT_TTL);
-        let settings = self.overrides.added_to(self.settings).map_err(LockError::config)?;
+        let settings =
+            self.overrides.added_to(self.settings, scheme.kind == Kind::Quorum).map_err(LockError::config)?;
         refuse_misplaced(scheme, &settings)?;
-        let (delay, as_limit): (_, fn(_) -> _) = if scheme.is_some_and(|scheme| scheme.kind == Kind::Quorum) {
-            (settings.restart_delay, GrantDelay::Restart)
-        } else {
-            (settings.failover_delay, GrantDelay::Failover)
-        };
-        let delay = Some(delay).filter(|delay| !delay.is_zero()).map(as_limit);
         check_ttl(ttl)
-            .and_then(|_| check_grant_delay(ttl, delay))
+            .and_then(|_| check_grant_delay(ttl, settings.grant_delay))
             .map_err(|reason| LockError::config(format!("ttl {ttl:?}: {reason}")))?;
         let (store, probe) = open(settings.clone())?;
-        let manager = LockManager::over(store, &settings, ttl, delay, self.runtime);
+        let manager = LockManager::over(store, &settings, ttl, settings.grant_delay, self.runtime);
         if let Some(namespace) = manager.pasted_namespace() {
             events::namespace_pasted(namespace);
         }
@@ -581,25 +581,19 @@ impl LockManagerBuilder {
 }
 
 /// Refuses settings of the builder that the store would ignore.
-fn refuse_misplaced(scheme: Option<Scheme>, settings: &Settings) -> Result<(), LockError> {
-    let has_one_server = scheme.is_some_and(|scheme| scheme.kind.has_one_server());
+fn refuse_misplaced(Scheme { kind, has_tls }: Scheme, settings: &Settings) -> Result<(), LockError> {
     let one_server = "one server, or one behind sentinels, such as `redis://host`";
     let server = "a URL or a client, and not for a connection or a store of your own";
     for (name, is_set, is_used, place) in [
-        ("failover_delay", !settings.failover_delay.is_zero(), has_one_server, one_server),
-        ("replicas", settings.replicas > 0, has_one_server, one_server),
-        ("username", settings.login.user.is_some(), scheme.is_some(), server),
-        ("password", settings.login.pass.is_some(), scheme.is_some(), server),
-        (
-            "tls",
-            settings.tls.is_some(),
-            scheme.is_some_and(|scheme| scheme.has_tls),
-            "a URL with TLS, such as `rediss://host`",
-        ),
+        ("failover_delay", settings.has_failover_delay(), kind.has_one_server(), one_server),
+        ("replicas", settings.replicas > 0, kind.has_one_server(), one_server),
+        ("username", settings.login.user.is_some(), kind != Kind::Callers, server),
+        ("password", settings.login.pass.is_some(), kind != Kind::Callers, server),
+        ("tls", settings.tls.is_some(), has_tls, "a URL with TLS, such as `rediss://host`"),
         (
             "sentinel_tls",
             settings.sentinel_tls.is_some(),
-            scheme.is_some_and(|scheme| scheme.kind == Kind::Sentinel),
+            kind == Kind::Sentinel,
             "a URL with sentinels, such as `redis-sentinel://host/service`",
         ),
     ] {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::{
     key::Key,
-    limits::{DEFAULT_NAMESPACE, MAX_TTL, check_fence_lifetime},
+    limits::{DEFAULT_NAMESPACE, DEFAULT_RESTART_DELAY, GrantDelay, MAX_TTL, check_fence_lifetime},
     store::settings::Settings,
     token::Label,
 };
@@ -28,19 +28,21 @@ impl Overrides {
     ///
     /// # Errors
     /// A sentence about a namespace, an owner or a lifetime that cannot be used.
-    pub(super) fn added_to(self, settings: Settings) -> Result<Settings, String> {
+    pub(super) fn added_to(self, settings: Settings, is_quorum: bool) -> Result<Settings, String> {
         // Nothing lasts longer than the longest ttl, and later sums would overflow.
         let limited = |time: Option<Duration>, default| time.unwrap_or(default).min(MAX_TTL);
         let namespace = self.namespace.unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned());
         Key::check_namespace(&namespace)?;
         let fence_lifetime = self.fence_lifetime.unwrap_or(settings.fence_lifetime);
         check_fence_lifetime(fence_lifetime)?;
+        let delay = |time, default| Some(limited(time, default)).filter(|delay| !delay.is_zero());
+        let failover = delay(self.failover_delay, Duration::ZERO).map(GrantDelay::Failover);
+        let restart = delay(self.restart_delay, DEFAULT_RESTART_DELAY).map(GrantDelay::Restart);
         Ok(Settings {
             namespace: Some(namespace),
             response_timeout: limited(self.response_timeout, settings.response_timeout),
             connect_timeout: limited(self.connect_timeout, settings.connect_timeout),
-            restart_delay: limited(self.restart_delay, settings.restart_delay),
-            failover_delay: limited(self.failover_delay, settings.failover_delay),
+            grant_delay: failover.or(restart.filter(|_| is_quorum)),
             fence_lifetime,
             replicas: self.replicas.unwrap_or_default(),
             label: self.owner.as_deref().map(Label::new).transpose()?,

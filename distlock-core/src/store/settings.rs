@@ -10,7 +10,7 @@ use crate::{
     error::LockError,
     limits::{
         DEFAULT_CONNECT_TIMEOUT, DEFAULT_FENCE_LIFETIME, DEFAULT_NAMESPACE, DEFAULT_RESPONSE_TIMEOUT,
-        DEFAULT_RESTART_DELAY,
+        GrantDelay,
     },
     token::Label,
 };
@@ -26,10 +26,8 @@ pub(crate) struct Settings {
     pub(crate) connect_timeout: Duration,
     /// How long a key's fencing counter outlives the key's last grant.
     pub(crate) fence_lifetime: Duration,
-    /// How long a node of a quorum grants nothing after its start; zero for no time.
-    pub(crate) restart_delay: Duration,
-    /// How long a server grants nothing after it became the primary; zero for no time.
-    pub(crate) failover_delay: Duration,
+    /// How long a server grants nothing after its start or a failover; `None` if it grants at once.
+    pub(crate) grant_delay: Option<GrantDelay>,
     /// How many replicas must have a grant or a renewal before it counts.
     pub(crate) replicas: u32,
     /// The label of the owners, by which connections are named; `None` for the label of the process.
@@ -76,8 +74,7 @@ impl Default for Settings {
             response_timeout: DEFAULT_RESPONSE_TIMEOUT,
             connect_timeout: DEFAULT_CONNECT_TIMEOUT,
             fence_lifetime: DEFAULT_FENCE_LIFETIME,
-            restart_delay: DEFAULT_RESTART_DELAY,
-            failover_delay: Duration::ZERO,
+            grant_delay: None,
             replicas: 0,
             label: None,
             role: Role::Single,
@@ -101,24 +98,19 @@ impl Settings {
     /// # Errors
     /// [`LockError::Config`] that says what to write instead.
     pub(super) fn check(&self) -> Result<(), LockError> {
-        let timeouts =
-            [("response_timeout", self.response_timeout), ("connect_timeout", self.connect_timeout)];
-        match timeouts.into_iter().find(|(_, timeout)| timeout.is_zero()) {
-            Some((name, _)) => Err(LockError::config(format!(
-                "{name} is zero, so that nothing could ever be answered; give it a duration above zero"
-            ))),
-            None => Ok(()),
+        for (name, timeout) in
+            [("response_timeout", self.response_timeout), ("connect_timeout", self.connect_timeout)]
+        {
+            if timeout.is_zero() {
+                return Err(LockError::config(format!(
+                    "{name} is zero, so that nothing could ever be answered; give it a duration above zero"
+                )));
+            }
         }
+        Ok(())
     }
 
-    /// How long a restarted server grants nothing; `None` for no time. It is for nodes of a quorum.
-    pub(super) fn delay_after_start(&self) -> Option<Duration> {
-        Some(self.restart_delay).filter(|delay| self.role == Role::QuorumNode && !delay.is_zero())
-    }
-
-    /// The same for a server in another role. Only a server that stands alone has a failover delay and
-    /// replicas of its own.
-    pub(crate) fn of(&self, role: Role) -> Self {
-        Self { role, failover_delay: Duration::ZERO, replicas: 0, ..self.clone() }
+    pub(crate) fn has_failover_delay(&self) -> bool {
+        matches!(self.grant_delay, Some(GrantDelay::Failover(_)))
     }
 }

@@ -51,6 +51,8 @@ pub(super) enum Kind {
     Sentinel,
     /// A cluster, by some of its servers.
     Cluster,
+    /// A store or a connection of the caller's, which no URL names.
+    Callers,
 }
 
 impl Scheme {

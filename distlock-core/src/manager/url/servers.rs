@@ -1,10 +1,8 @@
-//! The servers that a URL, a client or a connection leads to: one, a quorum, a cluster, or the one that
-//! sentinels name.
+//! The servers that a URL leads to: one, a quorum, a cluster, or the one that sentinels name.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use redis::{Client, aio::ConnectionLike};
 use tokio::time::timeout;
 
 use super::{Kind, Opened, StoreUrl, needs_feature};
@@ -30,21 +28,9 @@ where
     (Box::new(store), Some(Box::pin(probe)))
 }
 
-/// The store over a connection that the caller made.
-pub(crate) fn of_connection<C>(connection: C, settings: Settings) -> Opened
-where
-    C: ConnectionLike + Clone + Send + Sync + 'static,
-{
-    opened(RedisStore::from_connection(connection, settings), |store| async move { store.probe().await })
-}
-
-/// The server of a client that the caller made.
-pub(crate) fn of_client(client: &Client, settings: Settings) -> Result<Opened, LockError> {
-    one(Endpoint::of(client).with_login(&settings.login)?, settings)
-}
-
-fn one(server: Endpoint, settings: Settings) -> Result<Opened, LockError> {
-    Ok(opened(RedisStore::at(server, settings)?, |store| async move { store.probe().await }))
+/// The store of one server, and how to ask it.
+pub(crate) fn one(store: RedisStore) -> Opened {
+    opened(store, |store| async move { store.probe().await })
 }
 
 /// The server at a host and port.
@@ -68,8 +54,11 @@ impl StoreUrl {
         settings.tls = settings.tls.or(self.parameters.tls.take());
         let (name, place) = (&self.name, &self.place);
         match self.scheme.kind {
-            Kind::Quorum => self.quorum(&settings),
-            Kind::Cluster => self.cluster(settings),
+            Kind::Quorum => self.quorum(&Settings { role: Role::QuorumNode, ..settings }),
+            Kind::Cluster => {
+                let store = ClusterStore::at(self.servers(&settings)?, settings)?;
+                Ok(opened(store, |store| async move { store.probe().await }))
+            }
             Kind::Sentinel => self.sentinel(settings),
             Kind::Socket if place.len() < 2 || !place.starts_with('/') => Err(LockError::config(format!(
                 "`{name}://` takes the absolute path of a socket; write `unix:///run/redis/redis.sock`"
@@ -80,7 +69,7 @@ impl StoreUrl {
                      for a cluster, or `redis-sentinel://` for sentinels"
                 )))
             }
-            _ => one(self.server(place, &settings)?, settings),
+            _ => RedisStore::at(self.server(place, &settings)?, settings).map(one),
         }
     }
 
@@ -112,13 +101,22 @@ impl StoreUrl {
         Ok((credentials, hosts, more))
     }
 
-    /// A quorum of the servers in `[user:password@]host[:port],..[/db]`.
-    fn quorum(&self, settings: &Settings) -> Result<Opened, LockError> {
+    /// The servers in `[user:password@]host[:port],..[/db]`.
+    fn servers(&self, settings: &Settings) -> Result<Vec<Endpoint>, LockError> {
         let (credentials, hosts, database) = self.several()?;
-        let at = |host| self.server(&format!("{credentials}{host}/{database}"), settings);
+        if self.scheme.kind == Kind::Cluster && !matches!(database, "" | "0") {
+            return Err(LockError::config(format!(
+                "`{}://` takes no database: a cluster has one only; leave it out",
+                self.name
+            )));
+        }
+        hosts.iter().map(|host| self.server(&format!("{credentials}{host}/{database}"), settings)).collect()
+    }
+
+    fn quorum(&self, settings: &Settings) -> Result<Opened, LockError> {
         let mut nodes = Vec::new();
-        for server in differing(hosts.into_iter().map(at))? {
-            nodes.push(Arc::new(RedisStore::at(server, settings.of(Role::QuorumNode))?));
+        for server in differing(self.servers(settings)?)? {
+            nodes.push(Arc::new(RedisStore::at(server, settings.clone())?));
         }
         let named = nodes.iter().map(|node| (node.address().to_owned(), Box::new(Arc::clone(node)) as _));
         let store = QuorumStore::new(named)?;
@@ -127,20 +125,6 @@ impl StoreUrl {
             check_nodes(&nodes).await?;
             answer
         }))
-    }
-
-    /// A cluster by the servers in `[user:password@]host[:port],..`.
-    fn cluster(&self, settings: Settings) -> Result<Opened, LockError> {
-        let (credentials, hosts, database) = self.several()?;
-        if !matches!(database, "" | "0") {
-            return Err(LockError::config(format!(
-                "`{}://` takes no database: a cluster has one only; leave it out",
-                self.name
-            )));
-        }
-        let seeds = hosts.into_iter().map(|host| self.server(&format!("{credentials}{host}/"), &settings));
-        let store = ClusterStore::at(seeds.collect::<Result<_, _>>()?, settings)?;
-        Ok(opened(store, |store| async move { store.probe().await }))
     }
 
     /// The primary of the service in `[user:password@]host[:port],../service`. The credentials are those of
@@ -155,10 +139,11 @@ impl StoreUrl {
                 self.name
             )));
         }
-        let sentinels = differing(hosts.into_iter().map(|host| self.one_sentinel(host, &settings)))?;
+        let sentinels = hosts.iter().map(|host| self.one_sentinel(host, &settings));
+        let sentinels = differing(sentinels.collect::<Result<_, _>>()?)?;
         // Only the host is not used: sentinels name it.
         let server = self.server(&format!("{credentials}sentinel.invalid"), &settings)?;
-        one(server.found_by(service, sentinels), settings)
+        RedisStore::at(server.found_by(service, sentinels), settings).map(one)
     }
 
     /// How a sentinel is reached: with its own credentials, and by TLS like the server unless the URL or the
@@ -183,8 +168,7 @@ impl StoreUrl {
 }
 
 /// The servers, unless two are one: it would count as two.
-fn differing(servers: impl Iterator<Item = Result<Endpoint, LockError>>) -> Result<Vec<Endpoint>, LockError> {
-    let servers: Vec<_> = servers.collect::<Result<_, _>>()?;
+fn differing(servers: Vec<Endpoint>) -> Result<Vec<Endpoint>, LockError> {
     for (at, Endpoint { address, .. }) in servers.iter().enumerate() {
         if servers[..at].iter().any(|other| other.address == *address) {
             return Err(LockError::config(format!(

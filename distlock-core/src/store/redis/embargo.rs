@@ -17,6 +17,7 @@ use super::{
 };
 use crate::{
     error::{StoreError, StoreErrorKind},
+    limits::GrantDelay,
     store::settings::Settings,
     sync::Mutex,
 };
@@ -25,33 +26,30 @@ use crate::{
 #[derive(Clone, Copy)]
 pub(super) struct GrantsFrom {
     at: Instant,
-    /// What has happened to the server.
-    after: &'static str,
-    /// The name of the delay.
-    delay: &'static str,
+    delay: GrantDelay,
 }
 
 impl GrantsFrom {
     /// The error of an acquire that is not sent; `None` if the server grants.
     pub(super) fn refusal(self, now: Instant) -> Option<StoreError> {
-        let Self { at, after, delay } = self;
-        let remaining = at.saturating_duration_since(now);
-        let detail =
-            || format!("the server {after}, and grants nothing for another {remaining:.0?} ({delay})");
+        let remaining = self.at.checked_duration_since(now).filter(|remaining| !remaining.is_zero())?;
+        let (after, delay) = match self.delay {
+            GrantDelay::Restart(_) => {
+                ("was started a short time ago, perhaps without its data", "restart_delay")
+            }
+            GrantDelay::Failover(_) => {
+                ("became the primary a short time ago, perhaps without the last grants", "failover_delay")
+            }
+        };
+        let detail = format!("the server {after}, and grants nothing for another {remaining:.0?} ({delay})");
         // It ends by itself.
-        (!remaining.is_zero())
-            .then(|| StoreError::new(StoreErrorKind::Unavailable, detail()).borne_for(Duration::MAX))
+        Some(StoreError::new(StoreErrorKind::Unavailable, detail).borne_for(Duration::MAX))
     }
 }
 
 /// The latest start of a server that is known: its run id, and when it grants leases again.
 #[derive(Default)]
 pub(super) struct LastStart(Mutex<Option<(String, Instant)>>);
-
-/// Whether an answer to `INFO server` tells one start of the server from another.
-pub(super) fn tells_start(info: &str) -> bool {
-    run_id(info).is_some() || uptime(info).is_some()
-}
 
 /// How long the server has been up, as the difference of two readings of its clock, each cut to a second.
 fn uptime(info: &str) -> Option<Duration> {
@@ -73,24 +71,26 @@ impl LastStart {
     /// for at once.
     ///
     /// # Errors
-    /// With a `failover_delay`, if the server does not say since when it is the primary.
+    /// With a `restart_delay`, if a restart of the server could not be noticed. With a `failover_delay`, if the
+    /// server does not say since when it is the primary.
     pub(super) async fn embargo(
         &self,
         info: &str,
         settings: &Settings,
         connection: &mut impl ConnectionLike,
     ) -> Result<Option<GrantsFrom>, StoreError> {
-        if let Some(delay) = settings.delay_after_start() {
-            let after = "was started a short time ago, perhaps without its data";
-            let at = self.grants_from(info, delay, Instant::now());
-            return Ok(Some(GrantsFrom { at, after, delay: "restart_delay" }));
-        }
-        if settings.failover_delay.is_zero() {
-            return Ok(None);
-        }
-        let after = "became the primary a short time ago, perhaps without the last grants";
-        let at = after_failover(settings, connection).await?;
-        Ok(Some(GrantsFrom { at, after, delay: "failover_delay" }))
+        let Some(delay) = settings.grant_delay else { return Ok(None) };
+        let at = match delay {
+            GrantDelay::Restart(_) if run_id(info).is_none() && uptime(info).is_none() => {
+                let detail = "a node of a quorum has to tell when it was started, and the server refuses INFO, or \
+                              names neither `run_id` nor `uptime_in_seconds` there; allow it by `+info`, or set a \
+                              `restart_delay` of zero if the server keeps every lease over a restart";
+                return Err(StoreError::new(StoreErrorKind::Unfit, detail));
+            }
+            GrantDelay::Restart(delay) => self.grants_from(info, delay, Instant::now()),
+            GrantDelay::Failover(delay) => after_failover(delay, settings.namespace(), connection).await?,
+        };
+        Ok(Some(GrantsFrom { at, delay }))
     }
 
     /// When the server that answered this to `INFO server` grants leases again: `delay` after its start.
@@ -125,7 +125,8 @@ const RECORD_LASTS: Duration = Duration::from_secs(366 * 24 * 60 * 60);
 /// # Errors
 /// If the server does not tell its replication id, or has no record and does not take one.
 async fn after_failover(
-    settings: &Settings,
+    delay: Duration,
+    namespace: &str,
     connection: &mut impl ConnectionLike,
 ) -> Result<Instant, StoreError> {
     let info: String =
@@ -136,7 +137,7 @@ async fn after_failover(
         return Err(StoreError::new(StoreErrorKind::Unfit, detail));
     };
     let now = Instant::now();
-    let record = keys::channel(settings.namespace(), format_args!("r{id}"));
+    let record = keys::channel(namespace, format_args!("r{id}"));
     let (seconds, micros): (u64, u64) = redis::cmd("TIME").query_async(connection).await.map_err(classify)?;
     let (time, lasts) = (seconds * 1000 + micros / 1000, millis(RECORD_LASTS));
     // The record says when this server was first met as the primary, in ms.
@@ -147,7 +148,7 @@ async fn after_failover(
     let met = met.parse().map_err(|_| nonsense("the record of a failover is not a time"))?;
     // A clock that was stepped back makes the delay longer, and never longer than from now on.
     let passed = Duration::from_millis(time.saturating_sub(met));
-    Ok(now + settings.failover_delay.saturating_sub(passed))
+    Ok(now + delay.saturating_sub(passed))
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use super::{
     super::errors::{Denial, NODE_OF_A_CLUSTER, NOT_A_CLUSTER, Redirect},
     questions::{Answers, Question, commands_in_scripts},
 };
-use crate::store::{Check, CheckState, CheckSubject, Right, ServerDiagnosis, settings::Settings};
+use crate::store::{Check, CheckState, CheckSubject, Right, ServerDiagnosis};
 
 /// The oldest versions that locks are tested on.
 const OLDEST_REDIS: (u32, u32) = (6, 2);
@@ -55,7 +55,7 @@ fn broken(finding: impl Into<String>) -> Finding {
 
 fn kind(answers: &Answers) -> Finding {
     let error = answers.error(Question::Get);
-    let is_moved = matches!(error.as_ref().and_then(Redirect::behind), Some(Redirect::Moved { .. }));
+    let is_moved = matches!(error.and_then(|error| error.cause()), Some(Redirect::Moved { .. }));
     match answers.mode() {
         mode if is_moved || mode == Some("cluster") => {
             if answers.server.is_cluster_node() || answers.server.is_callers_own && !is_moved {
@@ -121,11 +121,10 @@ fn eviction(answers: &Answers) -> Finding {
     if answers.field("maxmemory") == Some("0") || policy == "noeviction" {
         return ok("leases are not evicted when memory is full");
     }
-    let finding = format!(
+    weak(format!(
         "the server may evict leases when its memory is full, which lets a second holder in (maxmemory-policy \
          {policy}); set `maxmemory-policy noeviction`"
-    );
-    weak(finding)
+    ))
 }
 
 fn persistence(answers: &Answers) -> Finding {
@@ -149,9 +148,10 @@ fn persistence(answers: &Answers) -> Finding {
 }
 
 fn replication(answers: &Answers) -> Finding {
-    let Settings { failover_delay, replicas: wanted, .. } = *answers.server.settings;
+    let (has_delay, wanted) =
+        (answers.server.settings.has_failover_delay(), answers.server.settings.replicas);
     // dragonflydb/dragonfly, src/server/server_family.cc: `master_replid_` is drawn at the start alone.
-    if !failover_delay.is_zero() && answers.field("dragonfly_version").is_some() {
+    if has_delay && answers.field("dragonfly_version").is_some() {
         return broken(
             "the server is Dragonfly, which keeps its replication id when it becomes the primary again, so that a \
              `failover_delay` would not begin; leave it out, and use fencing tokens",
@@ -177,13 +177,12 @@ fn replication(answers: &Answers) -> Finding {
     let needs_replicas = answers.field("min_slaves_good_slaves").is_some();
     let has = replicas.parse().unwrap_or(0);
     if has < wanted {
-        let finding = format!(
+        return weak(format!(
             "the server has {has} of the {wanted} replicas that must have a lease (replicas), so that no lock is granted; \
              add replicas, or set `replicas` to a lower number"
-        );
-        return weak(finding);
+        ));
     }
-    if !failover_delay.is_zero() && !needs_replicas {
+    if has_delay && !needs_replicas {
         return weak(
             "the failover_delay does not help against a primary that is cut off and goes on granting beside the one \
              that is promoted; set `min-replicas-to-write 1`, and a failover_delay of the longest ttl and \
@@ -325,11 +324,10 @@ fn waiters(answers: &Answers) -> Finding {
         || denies_subscribed_channel(answers)
     {
         let pattern = pattern(answers.server.settings.namespace());
-        let finding = format!(
+        return weak(format!(
             "the access rules do not cover the channels of the namespace, so that waiters poll; allow the pattern \
              `&{pattern}`"
-        );
-        return weak(finding);
+        ));
     }
     if let Some(finding) = missing(answers, WAITERS, "waiters poll") {
         return weak(finding);

@@ -16,13 +16,13 @@ use redis::aio::ConnectionLike;
 
 use super::{
     channel::Channel,
-    embargo::tells_start,
     errors::{NODE_OF_A_CLUSTER, Redirect, classify, closes_at_once},
     script::Abilities,
 };
 use crate::{
     error::{StoreError, StoreErrorKind},
     events,
+    limits::GrantDelay,
     store::{
         CheckState, CheckSubject, ServerDiagnosis,
         settings::{Role, Settings},
@@ -62,7 +62,7 @@ impl Server {
 
     /// Whether a restarted server grants nothing until its old leases are over.
     fn has_restart_delay(&self) -> bool {
-        self.settings.delay_after_start().is_some()
+        matches!(self.settings.grant_delay, Some(GrantDelay::Restart(_)))
     }
 }
 
@@ -138,7 +138,7 @@ impl Gate {
             let answers = questions::ask(connection, &self.server, &[Question::Info]).await?;
             return match findings::role(&answers) {
                 (CheckState::Broken, finding) => Err(StoreError::new(StoreErrorKind::ReadOnly, finding)),
-                _ => self.start_told(&answers.info),
+                _ => Ok(answers.info),
             };
         }
         if self.asks_nothing.load(Ordering::Relaxed) {
@@ -159,44 +159,32 @@ impl Gate {
         }
         if let Some(error) = answers.failure() {
             // The slots of a cluster may have moved since the server was found.
-            let is_redirected = Redirect::behind(&error).is_some_and(|redirect| *redirect != Redirect::Down);
+            let is_redirected = error.cause::<Redirect>().is_some_and(|redirect| *redirect != Redirect::Down);
             if !is_redirected || !self.server.is_cluster_node() {
-                return Err(error);
+                return Err(error.clone());
             }
         }
         self.note_rights(&answers);
         let (has_delifeq, has_delex) = answers.deletes();
         self.abilities.note_deletes(has_delifeq, has_delex);
-        let info = self.start_told(&answers.info)?;
         if !self.has_passed.swap(true, Ordering::Relaxed) {
             for check in diagnosis.checks.iter().filter(|check| check.state == CheckState::Weak) {
                 events::server_weak(&self.server.address, &check.finding);
             }
         }
-        Ok(info)
+        Ok(answers.info)
     }
 
-    /// Asks only when the server was started, and only if that matters.
+    /// Asks only when the server was started, and only if that matters. A refusal is an empty answer.
     async fn ask_start(&self, connection: &mut impl ConnectionLike) -> Result<String, StoreError> {
         if !self.server.has_restart_delay() {
             return Ok(String::new());
         }
         let info = redis::cmd("INFO").arg("server").query_async::<String>(connection).await;
         match info.map_err(classify) {
-            Err(error) if error.kind() == StoreErrorKind::Refused => Err(unknown_start()),
-            info => self.start_told(&info?),
+            Err(error) if error.kind() == StoreErrorKind::Refused => Ok(String::new()),
+            info => info,
         }
-    }
-
-    /// The server's answer to INFO, which is empty if nothing depends on it.
-    ///
-    /// # Errors
-    /// If a restart of the server could not be noticed, and would have to be.
-    fn start_told(&self, info: &str) -> Result<String, StoreError> {
-        if self.server.has_restart_delay() && !tells_start(info) {
-            return Err(unknown_start());
-        }
-        Ok(info.to_owned())
     }
 
     /// Whether no right of wait queues is known to be missing.
@@ -226,7 +214,7 @@ impl Gate {
     /// the answer to that, as [`check`](Self::check) does.
     ///
     /// # Errors
-    /// If it runs none, so that no lock could be given back, or its start has to be known and is not.
+    /// If it runs none, so that no lock could be given back.
     async fn ask_little(&self, connection: &mut impl ConnectionLike) -> Result<String, StoreError> {
         redis::cmd("PING").exec_async(connection).await.map_err(classify)?;
         let script = redis::cmd("EVAL").arg("return 1").arg(0).exec_async(connection).await;
@@ -240,7 +228,7 @@ impl Gate {
             _ => self.asks_nothing.store(true, Ordering::Relaxed),
         }
         match self.ask_start(connection).await {
-            Err(error) if error.kind() == StoreErrorKind::Disconnected => Err(unknown_start()),
+            Err(error) if error.kind() == StoreErrorKind::Disconnected => Ok(String::new()),
             info => info,
         }
     }
@@ -277,11 +265,4 @@ impl Gate {
         let latest = self.latest.lock().clone().filter(|_| error.kind() == StoreErrorKind::Unfit);
         latest.unwrap_or_else(|| ServerDiagnosis::failed(self.address(), error))
     }
-}
-
-fn unknown_start() -> StoreError {
-    let detail = "a node of a quorum has to tell when it was started, and the server refuses INFO, or names neither \
-                  `run_id` nor `uptime_in_seconds` there; allow it by `+info`, or set a `restart_delay` of zero if the \
-                  server keeps every lease over a restart";
-    StoreError::new(StoreErrorKind::Unfit, detail)
 }

@@ -57,7 +57,7 @@ pub(super) enum Question {
 /// What a server has answered to the questions.
 pub(super) struct Answers<'a> {
     pub(super) server: &'a Server,
-    all: HashMap<Question, Value>,
+    all: HashMap<Question, Result<Value, StoreError>>,
     /// What INFO says; empty if the server refused it.
     pub(super) info: String,
     /// The commands that scripts may not use; `None` if that is not known.
@@ -122,7 +122,8 @@ pub(super) async fn ask<'a>(
     }
     let (sent, started) = (SystemTime::now(), Instant::now());
     let values = connection.req_packed_commands(&pipeline, 0, pipeline.len()).await.map_err(classify)?;
-    let all = questions().zip(values).collect();
+    let all =
+        questions().zip(values.into_iter().map(|value| value.extract_error().map_err(classify))).collect();
     let mut answers =
         Answers { server, all, info: String::new(), denied_to_scripts: None, clock: None, subscribed: None };
     answers.info = answers.read(Question::Info).unwrap_or_default();
@@ -182,15 +183,12 @@ impl Answers<'_> {
 
     /// The answer; `None` if the question was not asked, was refused, or has an answer of another type.
     pub(super) fn read<T: FromRedisValue>(&self, question: Question) -> Option<T> {
-        redis::from_redis_value(self.all.get(&question)?.clone().extract_error().ok()?).ok()
+        redis::from_redis_value_ref(self.all.get(&question)?.as_ref().ok()?).ok()
     }
 
     /// The error that a question was answered with.
-    pub(super) fn error(&self, question: Question) -> Option<StoreError> {
-        match self.all.get(&question)? {
-            Value::ServerError(error) => Some(classify(error.clone().into())),
-            _ => None,
-        }
+    pub(super) fn error(&self, question: Question) -> Option<&StoreError> {
+        self.all.get(&question)?.as_ref().err()
     }
 
     /// What the server denied when it was asked.
@@ -206,10 +204,9 @@ impl Answers<'_> {
     /// Whether the server does not run the script, although it answers other commands, and for another reason
     /// than the key or the state that it is in.
     pub(super) fn refuses_script(&self, question: Question) -> bool {
-        let is_about_script = |error: StoreError| {
-            error.kind() == StoreErrorKind::Refused && error.denial() != Some(Denial::Key)
-        };
-        self.error(question).is_some_and(is_about_script) && self.failure().is_none()
+        self.error(question).is_some_and(|error| error.kind() == StoreErrorKind::Refused)
+            && self.denial(question) != Some(Denial::Key)
+            && self.failure().is_none()
     }
 
     /// Whether the server refuses EVAL whatever the script is. Some servers refuse a script because of its
@@ -259,8 +256,7 @@ impl Answers<'_> {
 
     /// Whether the server has the command of the question and allows it, for other keys at the least.
     fn has_worked(&self, question: Question) -> bool {
-        let is_about_key = |error: StoreError| error.denial() == Some(Denial::Key);
-        self.was_asked(question) && self.error(question).is_none_or(is_about_key)
+        matches!(self.all.get(&question), Some(Ok(_))) || self.denial(question) == Some(Denial::Key)
     }
 
     /// Whether the server is `standalone`, of a `cluster`, or a `sentinel`. Valkey has a word of its own for
@@ -283,10 +279,10 @@ impl Answers<'_> {
     }
 
     /// The error of a server that cannot serve at the moment, or serves nobody.
-    pub(super) fn failure(&self) -> Option<StoreError> {
-        let is_about_key =
-            |error: &StoreError| error.denial().is_some() || error.kind() == StoreErrorKind::WrongType;
-        self.error(Question::Get).filter(|error| !is_about_key(error))
+    pub(super) fn failure(&self) -> Option<&StoreError> {
+        // These errors are about the key.
+        self.error(Question::Get)
+            .filter(|error| error.denial().is_none() && error.kind() != StoreErrorKind::WrongType)
     }
 
     /// The server's clock, for which it was asked at `sent`.
