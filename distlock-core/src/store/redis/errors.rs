@@ -1,6 +1,6 @@
 //! What a failed command means for a lock.
 
-use std::{error::Error, fmt, io};
+use std::io;
 
 use redis::{ConnectionAddr, ConnectionInfo, ErrorKind, RedisError, make_extension_error};
 
@@ -24,7 +24,7 @@ impl Denial {
             Some(Self::Command)
         } else if contains(
             error,
-            &["access a key", "access one of the keys", "access at least one of the keys", NOT_COVERED],
+            &["access a key", "access one of the keys", "access at least one of the keys"],
         ) {
             Some(Self::Key)
         } else {
@@ -43,46 +43,32 @@ pub(super) fn words_of(error: &RedisError) -> String {
     format!("{} {}", error.code().unwrap_or_default(), error.detail().unwrap_or_default())
 }
 
-/// The code of an error whose text says in our words what the server denies.
-const DENIED: &str = "DENIED";
-
-/// What our own words for a denied key begin with.
-const NOT_COVERED: &str = "the server's access rules do not cover the key";
-
 /// Names the key or the command that the server denies: it names the key to nobody, and the command to no
 /// script. Another error stays as it is.
-pub(super) fn name_denied(error: RedisError, lock: RedisKey<'_>, script: Option<&str>) -> RedisError {
-    let text = words_of(&error);
-    let named = match (Denial::of(&text), script) {
+pub(super) fn name_denied(error: StoreError, lock: RedisKey<'_>, script: Option<&str>) -> StoreError {
+    let command = script.and_then(|script| command_at(&error.to_string(), script));
+    let named = match (error.denial(), command) {
         (Some(Denial::Key), _) => {
             let key = String::from_utf8_lossy(&lock.to_vec()).into_owned();
             format!(
-                "{NOT_COVERED} `{key}`, or another key whose name begins with it; allow the pattern \
-                 `~{key}*`, or a wider one"
+                "the server's access rules do not cover the key `{key}`, or another key whose name begins with it; \
+                 allow the pattern `~{key}*`, or a wider one"
             )
         }
-        (Some(Denial::Command), Some(script)) => match command_at(&text, script) {
-            Some(command) => {
-                let rule = command.to_lowercase();
-                format!("the server forbids scripts the command {command}; allow it by `+{rule}`")
-            }
-            None => return error,
-        },
+        (Some(Denial::Command), Some(command)) => {
+            let rule = command.to_lowercase();
+            format!("the server forbids scripts the command {command}; allow it by `+{rule}`")
+        }
         _ => return error,
     };
-    denied(named)
-}
-
-/// The error of a server that denies something, in our words.
-pub(super) fn denied(what: String) -> RedisError {
-    make_extension_error(DENIED.to_owned(), Some(what))
+    StoreError::new(Refused, named).because_of(error.denial())
 }
 
 /// The command on the script's line that an error names: `.. on @user_script:21.`
 fn command_at<'a>(error: &str, script: &'a str) -> Option<&'a str> {
-    let (_, number) = error.split_once("user_script:")?;
-    let digits = number.find(|char: char| !char.is_ascii_digit()).unwrap_or(number.len());
-    let line = script.lines().nth(number[..digits].parse::<usize>().ok()?.checked_sub(1)?)?;
+    let (_, rest) = error.split_once("user_script:")?;
+    let number: usize = rest.split(|char: char| !char.is_ascii_digit()).next()?.parse().ok()?;
+    let line = script.lines().nth(number.checked_sub(1)?)?;
     line.split_once("call('")?.1.split('\'').next()
 }
 
@@ -106,11 +92,6 @@ pub(super) fn is_answer(error: &RedisError) -> bool {
 
 /// Says what an error of redis-rs means, in words that name no owner token and no password.
 pub(super) fn classify(error: RedisError) -> StoreError {
-    let denial = if is_answer(&error) { Denial::of(&words_of(&error)) } else { None };
-    without_denial(error).because_of(denial)
-}
-
-fn without_denial(error: RedisError) -> StoreError {
     match error.kind() {
         ErrorKind::Extension if error.code() == Some(CLOSED) => {
             let detail = "the connection was closed before the command was sent";
@@ -236,8 +217,9 @@ fn is_lookup(error: &RedisError) -> bool {
 
 const WRONG_LOGIN: &str = "the server refused the user name or password in the URL";
 
-/// The codes of answers that waiting does not mend. Any other code, known or not, may pass.
-const FINAL: [&str; 5] = ["ERR", "NOPERM", "NOPROTO", "CROSSSLOT", DENIED];
+/// The codes of answers that waiting does not mend. Any other code, known or not, may pass. `DENIED` is
+/// the answer of a server in protected mode.
+const FINAL: [&str; 5] = ["ERR", "NOPERM", "NOPROTO", "CROSSSLOT", "DENIED"];
 
 /// Codes of answers that may pass. A script's error has them inside its text (before Redis 7.0).
 const PASSING: [&str; 5] = ["OOM ", "MISCONF ", "NOREPLICAS ", "BUSY ", "UNKILLABLE "];
@@ -256,7 +238,8 @@ fn from_reply(error: RedisError) -> StoreError {
         error.into_server_errors().and_then(|replies| replies.first().map(|(_, reply)| reply.clone()))
     else {
         let kind = if may_pass("ERR", &set_up) { Unavailable } else { Refused };
-        return StoreError::new(kind, format!("the server refused the connection: {set_up}"));
+        return StoreError::new(kind, format!("the server refused the connection: {set_up}"))
+            .because_of(Denial::of(&set_up));
     };
     let details = reply.details().unwrap_or_default();
     // For a command that it does not know, Redis repeats the arguments, the owner token among them.
@@ -266,7 +249,6 @@ fn from_reply(error: RedisError) -> StoreError {
     let told = format!("the server answered `{} {details}`", reply.code());
     let redirect = Redirect::of(reply.code(), details);
     let (kind, detail) = match reply.code() {
-        DENIED => (Refused, details),
         "NOAUTH" => (
             Refused,
             "the server asks for a password; write it into the URL, as in `redis://user:password@host` or \
@@ -287,7 +269,7 @@ fn from_reply(error: RedisError) -> StoreError {
         code if redirect.is_some() || may_pass(code, details) => (Unavailable, &*told),
         _ => (Refused, &*told),
     };
-    let error = StoreError::new(kind, detail);
+    let error = StoreError::new(kind, detail).because_of(Denial::of(details));
     if let Some(redirect) = redirect { error.with_source(redirect) } else { error }
 }
 
@@ -299,18 +281,24 @@ pub(super) const NODE_OF_A_CLUSTER: &str = "the server is a node of a Redis Clus
 /// Why a cluster is not looked for on a server of its own.
 pub(super) const NOT_A_CLUSTER: &str = "the server is not a node of a Redis Cluster; name it by `redis://`";
 
-/// Why a server of a cluster did not do a command: the source of such a command's [`StoreError`].
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// Why a server of a cluster did not do a command: the source of such a command's [`StoreError`]. It displays
+/// as the server's own words.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Redirect {
     /// Another server has the slot.
+    #[error("MOVED {slot} {address}")]
     Moved { slot: u16, address: String },
     /// The slot is moving to another server, which may have the key already.
+    #[error("ASK {address}")]
     MayBeAt { address: String },
     /// The slot is moving, and the command's keys are not all at one server.
+    #[error("TRYAGAIN")]
     TryAgain,
     /// The slot is moving, and a script was stopped in its middle.
+    #[error("half-way")]
     HalfWay,
     /// No server has the slot, or the one that has it cannot serve yet.
+    #[error("CLUSTERDOWN")]
     Down,
 }
 
@@ -330,30 +318,7 @@ impl Redirect {
             _ => None,
         }
     }
-
-    /// The redirect that an error came from.
-    pub(super) fn behind(error: &StoreError) -> Option<&Self> {
-        error.cause()
-    }
 }
-
-/// The server's own words.
-impl fmt::Display for Redirect {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Moved { slot, address } => {
-                write!(f, "MOVED {slot}")?;
-                write!(f, " {address}")
-            }
-            Self::MayBeAt { address } => write!(f, "ASK {address}"),
-            Self::TryAgain => f.write_str("TRYAGAIN"),
-            Self::HalfWay => f.write_str("half-way"),
-            Self::Down => f.write_str("CLUSTERDOWN"),
-        }
-    }
-}
-
-impl Error for Redirect {}
 
 #[cfg(test)]
 mod tests {

@@ -15,7 +15,7 @@ use super::{
     channel::Listeners,
     check::Gate,
     connect::{single::Connections, wire::Connection},
-    errors::{Denial, breaks_connection, classify, denied, name_denied},
+    errors::{Denial, breaks_connection, classify, name_denied},
     keys::RedisKey,
     script::{Script, millis},
 };
@@ -186,7 +186,7 @@ impl Link {
             let what = "the server forbids ASKING, by which a slot's keys are reached while it moves; allow it by \
                         `+asking`";
             return Err(if error.denial() == Some(Denial::Command) {
-                classify(denied(what.to_owned()))
+                StoreError::new(StoreErrorKind::Refused, what)
             } else {
                 error
             });
@@ -227,7 +227,7 @@ impl Link {
     /// Says what an error means, and gives the connection up if it is of no use after that: no answer comes
     /// over it, or its server was demoted to a replica. The next operation makes a new one.
     fn failed(&self, error: RedisError, script: Option<Script>) -> StoreError {
-        let error = classify(name_denied(error, self.lock(), script.map(Script::code)));
+        let error = name_denied(classify(error), self.lock(), script.map(Script::code));
         self.store.outage.command_failed(self.store.gate.address(), &error);
         if breaks_connection(&error) {
             (self.connection.give_up)();
