@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
-use redis::cmd;
+use redis::{Cmd, cmd};
 
 use super::{
     commands::{PTTL_NO_KEY, look_at, remaining},
@@ -71,23 +71,17 @@ impl Link {
 
     /// Reads whether the key's work is done.
     pub(super) async fn done(self) -> Result<Option<Done>> {
-        let (note, pttl) = self.look(RedisKey::done(&self.key)).await?;
-        Ok(self.noted(&note.unwrap_or_default(), pttl))
+        self.read_note(cmd("GET").arg(RedisKey::done(&self.key)).take()).await
     }
 
-    /// The same without all of the result, which may be long.
-    async fn done_in_short(&self) -> Result<Option<Done>> {
-        let name = RedisKey::done(&self.key);
-        let beginning = cmd("GETRANGE").arg((name, 0, OwnerToken::MAX_BYTES)).take();
-        let mut next = self.send_all([beginning, cmd("PTTL").arg(name).take()]).await?;
-        Ok(self.noted(&self.read::<Vec<u8>>(next())?, self.read(next())?))
-    }
-
-    fn noted(&self, note: &[u8], pttl: i64) -> Option<Done> {
-        let note = String::from_utf8_lossy(note);
+    /// Reads the note of done work by a command that gets all of it, or its beginning.
+    async fn read_note(&self, get: Cmd) -> Result<Option<Done>> {
+        let mut next = self.send_all([get, cmd("PTTL").arg(RedisKey::done(&self.key)).take()]).await?;
+        let (note, pttl): (Vec<u8>, _) = (self.read(next())?, self.read(next())?);
+        let note = String::from_utf8_lossy(&note);
         let (owner, result) = note.split_once('\n').unwrap_or((&note, ""));
         let holder = Holder::stored(self.key.name(), owner.as_bytes());
-        (!note.is_empty()).then(|| Done::new(holder, remaining(pttl), result.to_owned()))
+        Ok((!note.is_empty()).then(|| Done::new(holder, remaining(pttl), result.to_owned())))
     }
 
     /// Reads a page of the holders whose keys begin as this one, and SCAN's next cursor; `None` after the
@@ -116,7 +110,14 @@ impl Link {
 
     async fn listed(&self, key: Key, is_done: bool) -> Result<Option<Holder>> {
         let link = Self { key, ..self.clone() };
-        match if is_done { who(link.done_in_short().await) } else { link.holder().await } {
+        let holder = if is_done {
+            // The result may be long, and is not listed.
+            let beginning = cmd("GETRANGE").arg((RedisKey::done(&link.key), 0, OwnerToken::MAX_BYTES)).take();
+            who(link.read_note(beginning).await)
+        } else {
+            link.holder().await
+        };
+        match holder {
             // It was replaced by something else since SCAN has found it.
             Err(error) if error.kind() == StoreErrorKind::WrongType => Ok(None),
             holder => holder,
