@@ -32,12 +32,9 @@ type Seen = Tally<Option<Holder>>;
 struct Listing {
     quorum: Arc<Quorum>,
     namespace: String,
-    prefix: String,
-    /// The node whose keys are being listed.
-    node: usize,
-    /// That node's pages; `None` before the first.
-    pages: Option<HolderPages>,
-    /// The nodes before it: whether they have listed all their keys, or have failed.
+    /// The pages of each node. They are read one node after the other.
+    pages: Vec<HolderPages>,
+    /// The nodes that are through: whether they have listed all their keys, or have failed.
     listed: Tally<bool>,
 }
 
@@ -92,46 +89,40 @@ impl Quorum {
     pub(super) fn list(self: Arc<Self>, namespace: &str, prefix: &str) -> HolderPages {
         let listing = Listing {
             namespace: namespace.to_owned(),
-            prefix: prefix.to_owned(),
-            node: 0,
-            pages: None,
+            pages: self.nodes.iter().map(|node| node.store.list(namespace, prefix)).collect(),
             listed: Tally::new(self.nodes.len()),
             quorum: self,
         };
         HolderPages::new(listing, |listing| Box::pin(listing.next_page()))
     }
 
-    /// The holders of the keys that were not listed with an earlier node.
-    async fn new_holders(&self, keys: Vec<Key>, listed: &Tally<bool>) -> Result<Vec<Holder>, StoreError> {
-        let looks = keys.into_iter().map(|key| async move {
-            let (holder, seen) = self.look(&key, |_| false).await?;
-            let mut nodes = seen.answers.iter().zip(&listed.answers);
-            let is_old = nodes.any(|both| matches!(both, (Some(Ok(Some(_))), Some(Ok(true)))));
-            Ok(holder.filter(|_| !is_old))
-        });
-        let found = stream::iter(looks).buffer_unordered(LOOKUPS_AT_ONCE);
-        found.try_filter_map(|holder| async { Ok(holder) }).try_collect().await
+    /// The holder of a key, unless it was listed with an earlier node.
+    async fn new_holder(&self, key: Key, listed: &Tally<bool>) -> Result<Option<Holder>, StoreError> {
+        let (holder, seen) = self.look(&key, |_| false).await?;
+        let mut nodes = seen.answers.iter().zip(&listed.answers);
+        let is_old = nodes.any(|both| matches!(both, (Some(Ok(Some(_))), Some(Ok(true)))));
+        Ok(holder.filter(|_| !is_old))
     }
 }
 
 impl Listing {
     async fn next_page(mut self) -> Result<Option<(Vec<Holder>, Self)>, StoreError> {
-        let Self { quorum, namespace, prefix, node: at, pages, listed } = &mut self;
+        let Self { quorum, namespace, pages, listed } = &mut self;
         let nodes = &quorum.nodes;
         while listed.accepted() <= nodes.len() - majority(nodes.len()) {
-            let node = nodes.get(*at).ok_or_else(|| listed.error(nodes))?;
-            let page = match node.check() {
-                Ok(()) => pages.get_or_insert_with(|| node.store.list(namespace, prefix)).next_page().await,
+            let at = listed.answers.iter().position(Option::is_none).ok_or_else(|| listed.error(nodes))?;
+            let page = match nodes[at].check() {
+                Ok(()) => pages[at].next_page().await,
                 Err(error) => Err(error),
             };
             if let Ok(Some(page)) = page {
                 let keys = page.iter().filter_map(|holder| Key::new(namespace, &holder.key).ok());
-                let holders = quorum.new_holders(keys.collect(), listed).await?;
-                return Ok(Some((holders, self)));
+                let looks: Vec<_> = keys.map(|key| quorum.new_holder(key, listed)).collect();
+                let found: Vec<_> =
+                    stream::iter(looks).buffer_unordered(LOOKUPS_AT_ONCE).try_collect().await?;
+                return Ok(Some((found.into_iter().flatten().collect(), self)));
             }
-            listed.answers[*at] = Some(page.map(|_| true).inspect_err(|error| node.note_error(error)));
-            *at += 1;
-            *pages = None;
+            listed.answers[at] = Some(page.map(|_| true).inspect_err(|error| nodes[at].note_error(error)));
         }
         Ok(None)
     }

@@ -104,7 +104,7 @@ impl QuorumStore {
     /// # Errors
     /// [`LockError::Config`] if there is no node, or there are more than 64.
     pub fn new(nodes: impl IntoIterator<Item = (String, Box<dyn Store>)>) -> Result<Self, LockError> {
-        Self::with_wall_clock(nodes, WallClock::default())
+        Self::with_clock(nodes, || WallClock::default().micros())
     }
 
     /// Makes a quorum with another clock for its proposals of fencing tokens, for tests of clocks that are
@@ -114,18 +114,6 @@ impl QuorumStore {
         nodes: impl IntoIterator<Item = (String, Box<dyn Store>)>,
         clock: impl Fn() -> u64 + Send + Sync + 'static,
     ) -> Result<Self, LockError> {
-        Self::with_wall_clock(nodes, WallClock::of(clock))
-    }
-
-    /// Checks that a majority answers.
-    pub(crate) async fn ping(&self) -> Result<(), StoreError> {
-        self.inspect(&Key::stored("", node::PROBE_KEY)).await.map(drop)
-    }
-
-    fn with_wall_clock(
-        nodes: impl IntoIterator<Item = (String, Box<dyn Store>)>,
-        wall_clock: WallClock,
-    ) -> Result<Self, LockError> {
         let nodes: Nodes = nodes.into_iter().map(|(name, store)| Arc::new(Node::new(name, store))).collect();
         if !(1..=MAX_NODES).contains(&nodes.len()) {
             let reason = format!(
@@ -134,7 +122,12 @@ impl QuorumStore {
             );
             return Err(LockError::config(reason));
         }
-        Ok(Self { quorum: Arc::new(Quorum { nodes, wall_clock, ..Quorum::default() }) })
+        Ok(Self { quorum: Arc::new(Quorum { nodes, wall_clock: WallClock::of(clock), ..Quorum::default() }) })
+    }
+
+    /// Checks that a majority answers.
+    pub(crate) async fn ping(&self) -> Result<(), StoreError> {
+        self.inspect(&Key::stored("", node::PROBE_KEY)).await.map(drop)
     }
 }
 
@@ -177,13 +170,10 @@ impl Store for QuorumStore {
         fenced: bool,
         enqueue: Enqueue,
     ) -> StoreFuture<Acquired> {
-        let (quorum, key, owner) = (Arc::clone(&self.quorum), key.clone(), *owner);
-        Box::pin(async move {
-            if let Some(refusal) = quorum.splits.refusal(&key, enqueue.waiting_since) {
-                return Ok(refusal);
-            }
-            quorum.acquire(key, owner, ttl, fenced).await
-        })
+        match self.quorum.splits.refusal(key, enqueue.waiting_since) {
+            Some(refusal) => Box::pin(async { Ok(refusal) }),
+            None => self.acquire(key, owner, ttl, fenced),
+        }
     }
 
     fn works_on_any_runtime(&self) -> bool {
