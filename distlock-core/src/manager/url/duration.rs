@@ -2,10 +2,6 @@
 
 use std::time::Duration;
 
-/// The units, in milliseconds.
-const UNITS: &[(&str, u64)] =
-    &[("ms", 1), ("s", 1_000), ("m", 60_000), ("min", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
-
 /// Parses whole seconds, or whole numbers that each have a unit.
 ///
 /// # Errors
@@ -24,8 +20,15 @@ fn read(text: &str) -> Option<Duration> {
     while !rest.is_empty() {
         let (number, after) = split(rest, |char| char.is_ascii_digit());
         let (unit, after) = split(after.trim_start(), char::is_alphabetic);
-        let (_, factor) = UNITS.iter().find(|(name, _)| *name == unit)?;
-        total_ms = number.parse::<u64>().ok()?.checked_mul(*factor)?.checked_add(total_ms)?;
+        let unit_ms = match unit {
+            "ms" => 1,
+            "s" => 1_000,
+            "m" | "min" => 60_000,
+            "h" => 3_600_000,
+            "d" => 86_400_000,
+            _ => return None,
+        };
+        total_ms = number.parse::<u64>().ok()?.checked_mul(unit_ms)?.checked_add(total_ms)?;
         rest = after.trim_start();
     }
     Some(Duration::from_millis(total_ms))

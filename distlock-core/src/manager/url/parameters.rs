@@ -151,10 +151,9 @@ fn meant(written: &str) -> Option<&'static str> {
     if let Some(ours) = name_of_others(&written) {
         return Some(ours);
     }
-    let distances = all().map(|name| (distance(&written, &plain(name)), name));
-    let allowed = if written.len() <= 3 { 1 } else { 2 };
-    let (distance, name) = distances.min_by_key(|(distance, _)| *distance)?;
-    (distance <= allowed).then_some(name)
+    let most_edits = if written.len() <= 3 { 1 } else { 2 };
+    (0..=most_edits)
+        .find_map(|edits| all().find(|name| is_within(edits, written.as_bytes(), plain(name).as_bytes())))
 }
 
 /// Our name for a parameter that other libraries call so. Case, hyphens and underscores do not count.
@@ -177,19 +176,16 @@ fn name_of_others(theirs: &str) -> Option<&'static str> {
     })
 }
 
-/// How many characters have to be inserted, removed or replaced.
-fn distance(a: &str, b: &str) -> usize {
-    // The distances of the part of `a` so far from all beginnings of `b`.
-    let mut distances: Vec<usize> = (0..=b.len()).collect();
-    for (at, byte) in a.bytes().enumerate() {
-        let mut diagonal = std::mem::replace(&mut distances[0], at + 1);
-        for (to, other) in b.bytes().enumerate() {
-            let replaced = diagonal + usize::from(byte != other);
-            diagonal = distances[to + 1];
-            distances[to + 1] = replaced.min(diagonal + 1).min(distances[to] + 1);
-        }
+/// Whether one text becomes the other if at most `edits` characters are inserted, removed or replaced.
+fn is_within(edits: usize, one: &[u8], other: &[u8]) -> bool {
+    let ([first, rest @ ..], [other_first, other_rest @ ..]) = (one, other) else {
+        return one.len() + other.len() <= edits;
+    };
+    if first == other_first {
+        return is_within(edits, rest, other_rest);
     }
-    distances[b.len()]
+    let edited = [(one, other_rest), (rest, other), (rest, other_rest)];
+    edits > 0 && edited.iter().any(|(one, other)| is_within(edits - 1, one, other))
 }
 
 /// The value of a parameter without its percent-encoding. A `+` is a space.
@@ -242,10 +238,12 @@ mod tests {
 
     #[test]
     fn distance_counts_edits() {
-        assert_eq!(distance("", "abc"), 3);
-        assert_eq!(distance("abc", "abc"), 0);
-        assert_eq!(distance("kitten", "sitting"), 3);
-        assert_eq!(distance("ab", "ba"), 2);
+        let distance =
+            |one: &str, other: &str| (0..9).find(|edits| is_within(*edits, one.as_bytes(), other.as_bytes()));
+        assert_eq!(distance("", "abc"), Some(3));
+        assert_eq!(distance("abc", "abc"), Some(0));
+        assert_eq!(distance("kitten", "sitting"), Some(3));
+        assert_eq!(distance("ab", "ba"), Some(2));
     }
 
     #[test]
