@@ -71,8 +71,8 @@ impl LastStart {
     /// for at once.
     ///
     /// # Errors
-    /// With a `restart_delay`, if a restart of the server could not be noticed. With a `failover_delay`, if the
-    /// server does not say since when it is the primary.
+    /// With a `restart_delay`, if a restart of the server could not be noticed. With a `failover_delay`, if
+    /// the server does not say since when it is the primary.
     pub(super) async fn embargo(
         &self,
         info: &str,

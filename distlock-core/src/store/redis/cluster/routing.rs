@@ -76,8 +76,8 @@ pub(super) async fn send<T>(
                     tries.pause(StoreError::new(StoreErrorKind::Unavailable, detail)).await?;
                 }
             }
-            // The form that names one key comes first: Redis 6.2 also says `ASK` if it has the lock and lacks a
-            // companion.
+            // The form that names one key comes first: Redis 6.2 also says `ASK` if it has the lock and lacks
+            // a companion.
             Some(Redirect::MayBeAt { .. } | Redirect::TryAgain) if form == Form::Plain => {}
             Some(Redirect::MayBeAt { address }) => {
                 target = servers.node_at(address, &node, slot);
@@ -97,8 +97,8 @@ pub(super) async fn send<T>(
     }
 }
 
-/// Whether the server has executed nothing, and the slot has another one now. Otherwise a server that does not
-/// answer is watched for a failover.
+/// Whether the server has executed nothing, and the slot has another one now. Otherwise a server that does
+/// not answer is watched for a failover.
 async fn is_replaced(servers: &Arc<Servers>, slot: u16, node: &Node, failure: StoreErrorKind) -> bool {
     use StoreErrorKind::{Disconnected, ReadOnly, TimedOut, Unreachable};
     match failure {

@@ -1,8 +1,8 @@
-//! The servers of a cluster: which one has which slot as far as this process knows, and how that map is brought
-//! up to date.
+//! The servers of a cluster: which one has which slot as far as this process knows, and how that map is
+//! brought up to date.
 //!
-//! The map may be wrong at any time, because slots move. A server that does not have a slot answers where the slot
-//! is, so that an entry that is out of date costs a round trip and nothing else.
+//! The map may be wrong at any time, because slots move. A server that does not have a slot answers where the
+//! slot is, so that an entry that is out of date costs a round trip and nothing else.
 //!
 //! The map is asked for anew when a server says that a slot has moved, and when a server cannot be reached.
 //! The tasks of one runtime share one question. Runtimes do not wait for each other's.
@@ -112,8 +112,8 @@ impl Servers {
         Some(self.primary_at(&mut self.map.lock(), &(host.to_owned(), port.parse().ok()?), slot))
     }
 
-    /// The primary at a place, which has the slot. One that is not known is made, and kept until the next map: a
-    /// server that gets its first slot is named for each of the slot's keys.
+    /// The primary at a place, which has the slot. One that is not known is made, and kept until the next
+    /// map: a server that gets its first slot is named for each of the slot's keys.
     fn primary_at(&self, map: &mut Map, place: &Place, slot: u16) -> Node {
         let make = || {
             let settings = Settings { role: Role::ClusterNode { slot }, ..self.settings.clone() };
