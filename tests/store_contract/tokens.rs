@@ -1,6 +1,8 @@
 //! The scripts draw a fencing token by the same formula as `FencingToken::draw`.
 
-use distlock::LockManager;
+use std::time::Duration;
+
+use distlock::{Key, LockManager, OwnerToken, RedisStore, Store};
 use test_support::RedisServer;
 
 #[tokio::test]
@@ -17,4 +19,19 @@ async fn a_token_is_the_next_above_a_counter_that_is_ahead_of_the_clock() {
     let counter = server.fencing_counter_of("lock:k").await.expect("a fencing counter");
     server.command::<()>(&["SET", &counter, &ahead.to_string()]).await;
     assert_eq!((token().await, token().await), (ahead + 1, ahead + 2));
+}
+
+/// Otherwise the lease could lapse just after its token was read, and a late acquire take it again with another one.
+#[tokio::test]
+async fn a_fenced_acquire_that_is_sent_again_extends_its_lease() {
+    let server = RedisServer::start();
+    let store = RedisStore::open(&server.url()).unwrap();
+    let (key, ttl) = (Key::new("lock", "k").unwrap(), Duration::from_secs(60));
+    let (owner, other) = (OwnerToken::random(), OwnerToken::random());
+    store.acquire(&key, &owner, ttl, true).await.unwrap();
+    for (asks, is_extended) in [(other, false), (owner, true)] {
+        server.command::<()>(&["PEXPIRE", "lock:k", "10000"]).await;
+        store.acquire(&key, &asks, ttl, true).await.unwrap();
+        assert_eq!(server.command::<i64>(&["PTTL", "lock:k"]).await > 10_000, is_extended);
+    }
 }

@@ -216,12 +216,19 @@ impl Call<'_> {
     async fn renew_grant(&self, owner: &mut Owner, granted: HandOver) -> Answer {
         let (since, key) = (Moment::now(), self.key.at_permit(granted.permit));
         if self.keeper.shared.store.renew(&key, &owner.token, self.options.ttl).await? {
-            // After a ttl, what was renewed may be another lease of this owner, with a higher fencing token.
-            let is_stale = granted.fence.is_some() && Moment::now().since(granted.since) >= granted.lasts;
-            return self.take_grant(owner, &if is_stale { granted } else { HandOver { since, ..granted } });
+            return self.take_grant(owner, &self.renewed(granted, since));
         }
         owner.life.step(Event::Refused { is_queued: false }, since.at);
         Err(Refusal::Busy(SeenHolder::default()))
+    }
+
+    /// A grant after a renewal that was sent at `since`, and has just been confirmed.
+    ///
+    /// A fenced one that may have lapsed by now stays as old as it is. The store may have renewed a later lease of its
+    /// owner, which has a higher token.
+    fn renewed(&self, granted: HandOver, since: Moment) -> HandOver {
+        let is_stale = granted.fence.is_some() && Moment::now().since(granted.since) >= granted.lasts;
+        if is_stale { granted } else { HandOver { since, lasts: self.options.ttl, ..granted } }
     }
 
     /// Turns a grant into a lease.
@@ -258,9 +265,9 @@ impl Call<'_> {
         if hand_over.claim_within.is_none() && !store.confirms_before_use() {
             return self.begin_lease(owner, &hand_over);
         }
-        let (lasts, key) = (self.options.ttl, self.key.at_permit(hand_over.permit));
-        match store.confirm_hand_over(&key, &owner.token, lasts).await {
-            Ok(true) => self.begin_lease(owner, &HandOver { since: now, lasts, ..hand_over }),
+        let key = self.key.at_permit(hand_over.permit);
+        match store.confirm_hand_over(&key, &owner.token, self.options.ttl).await {
+            Ok(true) => self.begin_lease(owner, &self.renewed(hand_over, now)),
             // The owner asks again, and is granted what it has.
             Ok(false) => Ok(None),
             Err(error) if error.is_transient() => Ok(None),

@@ -4,7 +4,10 @@
 -- Answers token: the owner has taken the lock.
 --         {value, PTTL, counter}: the lock is held. If this was sent twice, it is the owner's, and the counter its token.
 if not redis.call('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2]) then
-  return {redis.call('GET', KEYS[1]), redis.call('PTTL', KEYS[1]), tonumber(redis.call('GET', KEYS[2])) or false}
+  -- The owner's own lease is extended, so that it does not lapse with this token and come back with another.
+  local value = redis.call('GET', KEYS[1])
+  if string.find(value .. ' +', ARGV[1] .. ' +', 1, true) == 1 then redis.call('PEXPIRE', KEYS[1], ARGV[2]) end
+  return {value, redis.call('PTTL', KEYS[1]), tonumber(redis.call('GET', KEYS[2])) or false}
 end
 -- A proposal replaces the clock within 100 ms of it: all nodes draw one number, and no client's clock pulls a node's
 -- tokens further away from its own.

@@ -5,7 +5,5 @@
 -- A replica that lacks the lock must not answer "not the owner's". It refuses every write, even one that changes
 -- nothing.
 local refused = redis.pcall('ZREM', KEYS[1], '')
-if type(refused) == 'table' and string.find(refused.err, 'READONLY', 1, true) then
-  return refused
-end
-return 0
+local is_replica = type(refused) == 'table' and string.find(refused.err, 'READONLY', 1, true)
+return is_replica and refused or 0

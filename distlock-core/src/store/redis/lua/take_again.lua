@@ -6,15 +6,12 @@
 -- A counter that is higher stays as it is and is not a reason to refuse: a failed attempt of a contender
 -- leaves one.
 local fence = tonumber(ARGV[3])
--- All keys are read before one is written: a script that fails half-way is not rolled back.
-local broken = redis.call('GET', KEYS[2])
-local stored = fence and redis.call('GET', KEYS[3])
 if value then
   return is_owners and 1 or 0 -- 1: sent twice
-elseif broken and string.find(broken, redis.sha1hex(ARGV[1]), 1, true) then
+elseif string.find(redis.call('GET', KEYS[2]) or '', redis.sha1hex(ARGV[1]), 1, true) then
   return 0
 elseif fence then
-  local highest = math.max(tonumber(stored) or 0, fence)
+  local highest = math.max(tonumber(redis.call('GET', KEYS[3])) or 0, fence)
   redis.call('SET', KEYS[3], string.format('%.0f', highest), 'PX', ARGV[4])
 end
 redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[2])
