@@ -136,6 +136,8 @@ async fn a_restart_is_noticed_after_hang_ups_at_first_contact() {
 async fn a_node_whose_restarts_could_not_be_noticed_is_refused() {
     let servers = servers::<3>();
     let (url, _proxies) = behind_proxies(&servers, || without(&["run_id", "uptime_in_seconds"])).await;
+    let diagnosis = LockManager::builder().url(&url).build().unwrap().diagnose().await;
+    assert_eq!(diagnosis.worst(), Some(distlock::CheckState::Broken), "{diagnosis:?}");
     let error = LockManager::connect(&url).await.expect_err("the start is not known");
     assert!(matches!(error, LockError::Config { .. }), "{error}");
     assert!(error.to_string().contains("`uptime_in_seconds`"), "{error}");

@@ -136,6 +136,9 @@ impl Gate {
         if self.has_passed.load(Ordering::Relaxed) && !self.server.may_change {
             // A failover may have put a replica behind the address.
             let answers = questions::ask(connection, &self.server, &[Question::Info]).await?;
+            if let Some(error) = answers.error(Question::Info).filter(|error| error.is_transient()) {
+                return Err(error.clone());
+            }
             return match findings::role(&answers) {
                 (CheckState::Broken, finding) => Err(StoreError::new(StoreErrorKind::ReadOnly, finding)),
                 _ => Ok(answers.info),
@@ -246,7 +249,10 @@ impl Gate {
         if !self.server.is_quorum_node()
             && let Some(channel) = channel
         {
-            answers.subscribed = Some(channel.subscribe(connection).await);
+            // One that was not answered says nothing of the access rules.
+            let subscribed = channel.subscribe(connection).await;
+            answers.subscribed =
+                Some(subscribed).filter(|answer| !answer.as_ref().is_err_and(StoreError::is_transient));
         }
         let mut diagnosis = findings::diagnosis(&answers);
         // It may pass, so `connect` does not ask for it.
@@ -262,7 +268,13 @@ impl Gate {
 
     /// What is known of a server to which no connection could be made.
     pub(super) fn without_connection(&self, error: &StoreError) -> ServerDiagnosis {
-        let latest = self.latest.lock().clone().filter(|_| error.kind() == StoreErrorKind::Unfit);
+        let explains =
+            |latest: &ServerDiagnosis| latest.checks.iter().any(|check| check.state == CheckState::Broken);
+        let latest = self
+            .latest
+            .lock()
+            .clone()
+            .filter(|latest| error.kind() == StoreErrorKind::Unfit && explains(latest));
         latest.unwrap_or_else(|| ServerDiagnosis::failed(self.address(), error))
     }
 }
