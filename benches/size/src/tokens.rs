@@ -7,9 +7,13 @@ use proc_macro2::{Delimiter, TokenStream, TokenTree};
 /// What users compile.
 const FOLDERS: [&str; 4] = ["distlock-core/src", "distlock-macros/src", "distlock-cli/src", "src"];
 
+/// `lead`, `keys` and `once`. Most of the kinds' code is in the files of other mechanisms, and counts there.
+const KINDS: &str = "the kinds' own files";
+
 /// The mechanisms of the core, with the beginnings of their paths. The first that fits a file has it.
-const MECHANISMS: [(&str, &[&str]); 11] = [
-    ("asking and waiting", &["request", "options", "lead", "acquire", "wait_queue"]),
+const MECHANISMS: [(&str, &[&str]); 12] = [
+    (KINDS, &["lead", "acquire/several", "guard/once"]),
+    ("asking and waiting", &["request", "options", "acquire", "wait_queue"]),
     ("holding and releasing", &["guard", "lease", "keeper", "shared"]),
     ("Lua", &["store/redis/lua"]),
     ("cluster", &["store/redis/cluster"]),
@@ -49,19 +53,21 @@ pub(crate) fn compare(root: &Path, revision: &str, folders: &[String]) -> Result
         // Git also lists what was deleted since the last commit.
         let now = now.lines().filter(|file| root.join(file).exists()).collect::<Vec<_>>().join("\n");
         let now = count(&now, |file| Ok(fs::read_to_string(root.join(file))?))?;
-        let print = |name: &str, only: Option<&str>| {
+        let print = |name: &str, is_counted: &dyn Fn(Option<&str>) -> bool| {
             let [before, now] = [&before, &now].map(|counts| {
-                let counted = counts.iter().filter(|(module, _)| only.is_none() || mechanism(module) == only);
+                let counted = counts.iter().filter(|(module, _)| is_counted(mechanism(module)));
                 counted.map(|(_, tokens)| tokens).sum::<usize>()
             });
-            let tenths = 1000 * now / before.max(1);
-            println!("{name:<32} {before:>12} {now:>8} {:>4}.{}", tenths / 10, tenths % 10);
+            let tenths = (1000 * now).checked_div(before);
+            let share = tenths.map(|tenths| format!("{}.{}", tenths / 10, tenths % 10)).unwrap_or_default();
+            println!("{name:<32} {before:>12} {now:>8} {share:>6}");
         };
-        print(folder, None);
+        print(folder, &|_| true);
         if folder == FOLDERS[0] {
             for (name, _) in MECHANISMS {
-                print(&format!("  {name}"), Some(name));
+                print(&format!("  {name}"), &|of| of == Some(name));
             }
+            print("  all but the kinds' own files", &|of| of != Some(KINDS));
         }
     }
     let lines = |revision: &[&str]| {
