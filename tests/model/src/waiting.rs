@@ -1,14 +1,18 @@
 //! Waiting for a lock on one server: a hand-over is the late answer to a question.
 //!
-//! A waiter asks for the lock, and says when it asks. If the lock is held, the server keeps the question in
-//! its queue. A release gives the lock to the first waiter there, with a message that has the question's date.
-//! The lease counts from that date. Each wait has an owner token of its own.
+//! A waiter asks for the lock. If the lock is held, the server keeps the question in its queue. A release gives
+//! the lock to the first waiter there, with a message that has no date. The lease counts from the sending of
+//! the waiter's latest answered question, or of the answered release that named it. A message over another
+//! connection than that of the latest question only makes the waiter ask.
+//!
+//! Each wait has an owner token of its own, which it keeps over a new connection and while it polls. A grant is
+//! renewed before its use if a waiter that was in the queue has polled for it, or if a question was lost. A grant
+//! with a fencing token is not used if that renewal is confirmed a ttl or more after the grant's date.
 //!
 //! # What is claimed
 //! In every state:
 //! - **exclusive**: while a caller believes in its lease, the server has the lock for it. So no two do.
-//! - **fenced**: no later fencing token was drawn than that of a caller which believes in its lease.
-//! - **trusted**: no caller takes its lease for lost while it has it.
+//! - **fenced**: no other owner has got a later fencing token than a caller which believes in its lease.
 //! - **kept**: a release with `at_least` keeps the lock from others for that time.
 //!
 //! From every state on, if nothing goes wrong any more:
@@ -17,24 +21,38 @@
 //! - **bounded**: the queue does not fill with what owners leave behind.
 //!
 //! # The steps, and why they cover everything that can happen
-//! - A tick is half of the ttl. Commands, answers and messages take any time, and answers come in any order.
-//! - Each process has two connections. The first carries `SET NX` and questions in their order. When it
-//!   breaks, answers are lost, and the server reads what was under way at any time, or only the beginning.
+//! - A tick is half of the ttl. Commands, answers and messages take any time, except as is said below.
+//! - Each process has two connections. The first carries `SET NX` and questions in their order, and answers and
+//!   messages in the server's. A message is read at once and an answer when its task runs, so an answer may be
+//!   overtaken, and a message may not.
+//! - When the first connection breaks, its questions fail, and the server reads what was under way at any time,
+//!   or only the beginning. Its messages and the answers to its releases are read at any time, or never.
+//! - A waiter has one question under way at a time, beside a release that names it. It may use a hand-over
+//!   before that question is answered, which is earlier than the library does.
 //! - Releases go over the second, in no order with the first. So a release may be read long before a question
 //!   that was sent earlier. Those that the library sends over the first connection come at some of the same
 //!   moments. Only a release that names the next waiter has its place among the questions.
-//! - A release in doubt is repeated for as long as a question of its owner may come.
+//! - A release in doubt is repeated for as long as a question of its owner may come, or has left an entry.
+//!   The library repeats it for a minute.
 //! - The server may not have noticed that a waiter does not hear any more. Whoever has not asked for two ticks
 //!   may be passed over, or not.
 //! - A process that stops for a while is one whose messages take long.
 //!
 //! # What the model leaves out
-//! - More than three callers, two calls of each, and one fault of a kind.
+//! - More than three callers, two calls of each, two polls, and one fault of each other kind.
+//! - Faults of other processes than the first. Their questions are answered at once and their messages are read
+//!   at once, except in the variants that are named "both slow".
 //! - Callers that ask while two commands of their process are under way.
 //! - Lost data, a broken lock, and clocks that run at different rates.
-//! - Memory that is full, replicas, clusters, and the older version's own queue.
+//! - Threads: a message is checked and dated in one step. A release goes out in its waiter's runtime.
+//! - The releases of a process that polls, which do not read the queue, and leave their owners' entries in it.
+//! - Memory that is full, permits, `fair = false`, replicas, clusters, and the older version's own queue.
 //! - The order of arrival, apart from an owner's own questions. Only waiting times depend on it.
 //! - Chance: where callers poll, the next to get the lock is one that has waited.
+//!
+//! # Where the library does less
+//! It lacks `RepeatNamesEntries` and `NamedIsInDoubt`, and `HolderNamesItsEntries` after a poll. So when a
+//! connection breaks, a lock may stay for one ttl with an owner that has gone.
 
 mod callers;
 mod calm;
@@ -91,8 +109,6 @@ struct Question {
     age: u8,
     /// How many questions its owner has sent since.
     back: u8,
-    /// Whether its owner was told of a grant that came too late.
-    confirms: bool,
 }
 
 /// A question in the server's queue. One owner may have several.
@@ -107,8 +123,14 @@ struct Entry {
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 enum Command {
-    /// `SET NX`.
+    /// `SET NX`, and `GET` if the lock is held.
     Take {
+        owner: Owner,
+        age: u8,
+        by: By,
+    },
+    /// Renews a grant before its use. The lease is to count from `age`.
+    Confirm {
         owner: Owner,
         age: u8,
     },
@@ -123,45 +145,68 @@ enum Command {
 
 /// An answer or a message.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
-enum Told {
-    /// `is_anew` says that the lock was set, and not only extended. `is_outdated` says that another fencing
-    /// token was drawn since.
-    Granted {
-        owner: Owner,
-        age: u8,
-        is_anew: bool,
-        is_outdated: bool,
-    },
-    /// Only told where something follows from it. `confirms` is that of the question.
-    Wait {
-        owner: Owner,
-        confirms: bool,
-    },
-    Renewed {
-        owner: Owner,
-        age: u8,
-    },
+struct Told {
+    owner: Owner,
+    by: By,
+    says: Says,
+    /// The date of the command that it answers. A message has none.
+    age: u8,
 }
 
+/// What an owner is told by: a message, or the answer to a command.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
+enum By {
+    Message,
+    Question,
+    /// The `SET NX` of a waiter that was in the queue.
+    Fallback,
+    Confirmation,
+    /// A release that has named it.
+    Release,
+    Renewal,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
+enum Says {
+    /// `is_outdated` says that another owner has got a fencing token since.
+    Granted {
+        is_outdated: bool,
+    },
+    Queued,
+    Refused,
+}
+const GRANTED: Says = Says::Granted { is_outdated: false };
+
 impl Told {
-    fn granted(owner: Owner, age: u8, is_anew: bool) -> Self {
-        Self::Granted { owner, age, is_anew, is_outdated: false }
+    /// Whether its owner waits for it before it asks again.
+    fn is_awaited(self) -> bool {
+        matches!(self.by, By::Question | By::Fallback | By::Confirmation)
     }
 
-    fn owner(self) -> Owner {
-        match self {
-            Self::Granted { owner, .. } | Self::Wait { owner, .. } | Self::Renewed { owner, .. } => owner,
-        }
+    /// Whether it may still be read, and matter, when its connection has broken.
+    fn outlasts_break(self) -> bool {
+        !self.is_awaited() && !self.owner.is_gone()
     }
 
-    /// Clears what does not matter to an owner that has gone.
+    /// Clears what does not matter.
     fn normalised(self) -> Self {
-        match self {
-            Self::Granted { owner, .. } if owner.is_gone() => Self::granted(owner, 0, false),
-            Self::Wait { owner, .. } if owner.is_gone() => Self::Wait { owner, confirms: false },
-            other => other,
+        let Self { owner, by, says, .. } = self;
+        if owner.is_gone() && by != By::Renewal {
+            let says = if matches!(says, Says::Granted { .. }) { GRANTED } else { Says::Refused };
+            Self { owner, by: By::Question, says, age: 0 }
+        } else if by == By::Message || says == Says::Refused {
+            Self { age: 0, ..self }
+        } else {
+            self
         }
     }
+}
+
+/// The channel of a process's first connection, or of the one that broke.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+enum Channel {
+    Present,
+    Replaced,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -205,16 +250,34 @@ struct Caller {
     phase: Phase,
     /// How many more times it comes.
     calls: u8,
-    /// Whether its connection broke before a question of the present owner was answered.
+    /// Whether it waits for an answer.
+    has_question: bool,
+    /// Whether a question of the present owner was lost, or granted too late.
     is_in_doubt: bool,
-    /// Whether the present owner was told of a grant that came too late.
-    is_late: bool,
-    /// Whether the present owner was told that the lock was set to it.
-    was_set: bool,
-    /// Whether another fencing token was drawn after its own, if it has one.
+    /// The channel of its latest question, if its process knows it as a waiter.
+    channel: Option<Channel>,
+    /// How many ticks ago its latest answered question was sent: `TTL` if there is none that could date a lease.
+    asked: u8,
+    /// How many ticks ago the fenced grant that it renews was asked for.
+    granted: u8,
+    /// Whether another owner has got a fencing token after its own, if it has one.
     is_outdated: Option<bool>,
     /// The releases of its owners that have gone.
     owed: [Owed; TOKENS as usize],
+}
+
+impl Caller {
+    const NEW: Self = Self {
+        phase: Idle,
+        calls: 0,
+        has_question: false,
+        is_in_doubt: false,
+        channel: None,
+        asked: TTL,
+        granted: TTL,
+        is_outdated: None,
+        owed: [Owed::Nothing; TOKENS as usize],
+    };
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -223,7 +286,9 @@ struct Process {
     sent: Few<Command, 6>,
     /// Commands under way over the connection that broke.
     late: Few<Command, 6>,
+    /// What is on its way back over each of the two.
     told: Few<Told, 6>,
+    told_late: Few<Told, 6>,
     hangs: bool,
 }
 
@@ -239,8 +304,6 @@ pub(crate) struct State {
     /// For how many more ticks the lock is to be kept from others.
     kept: u8,
     faults: Faults,
-    /// Whether a caller took its lease for lost while it had it.
-    has_false_alarm: bool,
     /// Whether the queue or the numbers of owners that have gone are used up.
     is_overfull: bool,
 }
@@ -255,9 +318,11 @@ impl fmt::Debug for State {
     /// One line for the server, and one for each caller.
     fn fmt(&self, formatter: &mut fmt::Formatter) -> fmt::Result {
         write!(formatter, "{:?} {:?} {:?} {:?}", self.lock, self.note, self.queue, self.renewal)?;
-        for (caller, Process { sent, late, told, .. }) in self.callers.iter().zip(&self.processes) {
-            let Caller { phase, owed, .. } = caller;
-            write!(formatter, "\n    {phase:?} sent {sent:?} late {late:?} told {told:?} {owed:?}")?;
+        for (caller, Process { sent, late, told, told_late, .. }) in self.callers.iter().zip(&self.processes)
+        {
+            let Caller { phase, channel, asked, owed, .. } = caller;
+            write!(formatter, "\n    {phase:?} {channel:?} asked {asked} sent {sent:?} late {late:?} ")?;
+            write!(formatter, "told {told:?} late {told_late:?} {owed:?}")?;
         }
         Ok(())
     }
@@ -279,16 +344,14 @@ impl Model for Waiting {
 
     fn start(&self) -> State {
         let Variant { callers, calls, faults, .. } = self.variant;
-        let caller = Caller {
-            phase: Idle,
-            calls,
-            is_in_doubt: false,
-            is_late: false,
-            was_set: false,
-            is_outdated: None,
-            owed: [Owed::Nothing; TOKENS as usize],
+        let caller = Caller { calls, ..Caller::NEW };
+        let process = Process {
+            sent: Few::EMPTY,
+            late: Few::EMPTY,
+            told: Few::EMPTY,
+            told_late: Few::EMPTY,
+            hangs: false,
         };
-        let process = Process { sent: Few::EMPTY, late: Few::EMPTY, told: Few::EMPTY, hangs: false };
         let mut state = State {
             lock: None,
             note: None,
@@ -298,7 +361,6 @@ impl Model for Waiting {
             renewal: None,
             kept: 0,
             faults,
-            has_false_alarm: false,
             is_overfull: false,
         };
         state.callers[callers.into()..].iter_mut().for_each(|caller| caller.calls = 0);
@@ -307,10 +369,16 @@ impl Model for Waiting {
 
     fn follow(&self, from: &State, next: &mut Vec<State>) {
         let variant = &self.variant;
+        for process in variant.slow..CALLERS {
+            variant.first_connection_steps(from, process, next);
+            if !next.is_empty() {
+                return next.iter_mut().for_each(State::normalise);
+            }
+        }
         let mut state = *from;
         variant.tick(&mut state);
         next.push(state);
-        for process in 0..CALLERS {
+        for process in 0..variant.slow {
             variant.first_connection_steps(from, process, next);
         }
         variant.fault_steps(from, next);
@@ -333,9 +401,6 @@ impl Model for Waiting {
             if caller.is_outdated == Some(true) {
                 return Some("fenced");
             }
-        }
-        if state.has_false_alarm {
-            return Some("trusted");
         }
         if state.kept > 0 && state.lock.is_none_or(|lock| lock.owner.caller != 0 || !lock.owner.is_gone()) {
             return Some("kept");

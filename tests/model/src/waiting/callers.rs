@@ -5,20 +5,20 @@ use std::mem::replace;
 use super::few::Few;
 use super::server::Link;
 use super::{
-    Caller, Command, Holds, Idle, KEPT_FOR, Lock, Owed, Owner, Process, Question, Rule, Scene, Stands, State,
-    TOKENS, TTL, Told, Variant, Waits,
+    By, Caller, Channel, Command, Holds, Idle, KEPT_FOR, Lock, Owed, Owner, Process, Question, Rule, Says,
+    Scene, Stands, State, TOKENS, TTL, Told, Variant, Waits,
 };
 
 impl Variant {
     // ---- What is under way arrives.
 
     pub(super) fn first_connection_steps(&self, from: &State, process: usize, out: &mut Vec<State>) {
-        let Process { sent, late, told, hangs } = from.processes[process];
+        let Process { sent, late, told, told_late, .. } = from.processes[process];
         if let Some(command) = sent.first() {
             let mut state = *from;
             state.processes[process].sent.remove(0);
             self.serve(state, command, Link { hears: true, knows: false }, out);
-            if from.faults.resends > 0 && sent.len() > 1 && matches!(command, Command::Ask(_)) {
+            if from.faults.resends > 0 && sent.len() > 1 {
                 state.faults.resends -= 1;
                 state.processes[process].sent.push(command);
                 out.push(state);
@@ -31,10 +31,16 @@ impl Variant {
             state.processes[process].late = Few::EMPTY;
             out.push(state);
         }
-        for (at, told) in told.iter().enumerate().filter(|_| !hangs) {
-            let mut state = *from;
-            state.processes[process].told.remove(at);
-            self.hear(state, told, out);
+        for (channel, told) in [(Channel::Present, told), (Channel::Replaced, told_late)] {
+            for (at, told) in told.iter().enumerate() {
+                let mut state = *from;
+                let on = &mut state.processes[process];
+                if channel == Channel::Present { &mut on.told } else { &mut on.told_late }.remove(at);
+                self.hear(state, told, channel, out);
+                if told.by == By::Message && self.has(Rule::NothingOvertakesMessage) {
+                    break;
+                }
+            }
         }
     }
 
@@ -51,6 +57,13 @@ impl Variant {
             if self.scene == Scene::Keeps && caller == 0 && !keeps {
                 // It was sent when the lock was still to be kept.
                 self.serve(*from, Command::End { owner, keeps: true, next: None }, link, out);
+            }
+            let may_have_failed = self.process(caller) == 0 && from.faults.breaks < self.faults.breaks;
+            let is_last = from.owed(owner) == Owed::UntilAnswered && !from.is_locked_by(owner);
+            if may_have_failed && is_last && !self.has(Rule::RepeatNamesEntries) {
+                let mut state = *from;
+                state.note_answer(owner);
+                out.push(state);
             }
         }
     }
@@ -72,78 +85,75 @@ impl Variant {
         }
     }
 
-    pub(super) fn hear(&self, mut state: State, told: Told, out: &mut Vec<State>) {
-        let owner = told.owner();
-        let told = self.date(&state, told);
+    pub(super) fn hear(&self, mut state: State, told: Told, over: Channel, out: &mut Vec<State>) {
+        let Told { owner, by, says, age } = told;
         let caller = &mut state.callers[owner.at()];
-        match told {
-            Told::Renewed { age, .. } => {
-                if let (Holds(left), false) = (caller.phase, owner.is_gone()) {
-                    caller.phase = Holds(left.max(TTL.saturating_sub(age)));
-                }
-            }
+        caller.has_question &= owner.is_gone() || !told.is_awaited();
+        match (by, says, caller.phase) {
+            (By::Renewal, _, Holds(left)) if !owner.is_gone() => caller.phase = Holds(left.max(TTL - age)),
+            (By::Renewal, ..) => {}
             _ if owner.is_gone() => self.release_nobody(&mut state, told),
-            Told::Wait { confirms, .. } => {
-                if confirms && caller.phase == Waits && self.has(Rule::FreshTokenAfterLateGrant) {
-                    self.leave(&mut state, owner.caller, false, None);
-                    state.callers[owner.at()].phase = Waits;
+            (By::Message, ..) if caller.channel.is_none() => self.release_nobody(&mut state, told),
+            (_, Says::Queued, Waits) => caller.asked = age,
+            (_, Says::Granted { is_outdated }, Waits) => {
+                let is_believed = told.is_awaited() || caller.channel == Some(over);
+                if is_believed || !self.has(Rule::ChecksChannel) {
+                    return self.take_grant(state, told, is_outdated, out);
                 }
             }
-            Told::Granted { age, is_anew, is_outdated, .. } => {
-                let was_set = caller.was_set;
-                caller.was_set |= is_anew;
-                match caller.phase {
-                    Holds(left) => {
-                        let is_later = age < TTL - left || !self.has(Rule::EarlierGrantIsNoLoss);
-                        state.has_false_alarm |= is_anew && was_set && is_later;
-                        caller.phase = Holds(left.max(TTL.saturating_sub(age)));
-                    }
-                    Waits => {
-                        if self.scene == Scene::Tokens {
-                            let has_none = caller.is_outdated.is_none();
-                            if has_none || self.has(Rule::LatestFencingToken) {
-                                caller.is_outdated = Some(is_outdated);
-                            }
-                        }
-                        let mut asks = state;
-                        if age < TTL {
-                            state.callers[owner.at()].phase = Holds(TTL - age);
-                            out.push(state);
-                        }
-                        // Too little is left of the lease, or none.
-                        if age > 0 {
-                            asks.callers[owner.at()].is_late = self.scene == Scene::Tokens;
-                            out.push(asks);
-                        }
-                        return;
-                    }
-                    Idle | Stands => {}
-                }
-            }
+            _ => {}
         }
         out.push(state);
     }
 
-    /// Changes the date of a grant in the variants that count a lease from another instant.
-    fn date(&self, state: &State, mut told: Told) -> Told {
-        if let Told::Granted { owner, age, .. } = &mut told {
-            if !self.has(Rule::DatedFromQuestion) {
-                *age = 0;
-            } else if !self.has(Rule::NotFromLaterQuestion) {
-                *age = state.latest_question(*owner).unwrap_or(TTL).min(*age);
-            }
+    /// A waiter uses a grant, renews it first, or finds it too old and is going to ask.
+    fn take_grant(&self, mut state: State, told: Told, mut is_outdated: bool, out: &mut Vec<State>) {
+        let Told { owner, by, .. } = told;
+        let caller = &mut state.callers[owner.at()];
+        let is_fenced = self.scene == Scene::Tokens;
+        let is_stale = is_fenced && caller.granted == TTL && self.has(Rule::FencedRenewalIsTimely);
+        let age = match by {
+            _ if !self.has(Rule::DatedFromQuestion) => 0,
+            By::Message => caller.asked,
+            By::Confirmation if is_stale => TTL,
+            _ => told.age,
+        };
+        // A renewal's answer has no fencing token.
+        if is_fenced && (by == By::Confirmation || !self.has(Rule::LatestFencingToken)) {
+            is_outdated = *caller.is_outdated.get_or_insert(is_outdated);
         }
-        told
+        let fence = is_fenced.then_some(is_outdated);
+        let renews_from = match by {
+            By::Question | By::Fallback if caller.is_in_doubt && self.has(Rule::RenewsInDoubt) => Some(0),
+            By::Fallback if self.has(Rule::RenewsAfterFallback) => Some(age),
+            _ => None,
+        };
+        if let Some(age) = renews_from {
+            (caller.is_outdated, caller.granted) = (fence, if is_fenced { told.age } else { TTL });
+            self.send(&mut state, owner.caller, Command::Confirm { owner, age });
+            return out.push(state);
+        }
+        let (mut holds, may_ask) = (*caller, age > 0 || caller.has_question);
+        caller.is_in_doubt |= told.is_awaited();
+        if age < TTL {
+            (holds.phase, holds.asked, holds.is_outdated) = (Holds(TTL - age), TTL, fence);
+            let mut state = state;
+            state.callers[owner.at()] = holds;
+            out.push(state);
+        }
+        if may_ask {
+            out.push(state);
+        }
     }
 
     /// An answer or a message has come to an owner that nobody waits or holds with.
     pub(super) fn release_nobody(&self, state: &mut State, told: Told) {
-        let rule = match told {
-            Told::Wait { .. } => Rule::ReleasesWaitOfNobody,
-            _ => Rule::ReleasesGrantToNobody,
+        let rule = match told.says {
+            Says::Granted { .. } => Rule::ReleasesGrantToNobody,
+            Says::Queued | Says::Refused => Rule::ReleasesWaitOfNobody,
         };
         if self.has(rule) {
-            self.release(state, told.owner(), false, None);
+            self.release(state, told.owner, false, None);
         }
     }
 
@@ -163,7 +173,7 @@ impl Variant {
             let mut state = *from;
             state.faults.hangs -= 1;
             state.processes[0].hangs = true;
-            state.processes[0].told = Few::EMPTY;
+            (state.processes[0].told, state.processes[0].told_late) = (Few::EMPTY, Few::EMPTY);
             for caller in (0..self.callers).filter(|caller| self.process(*caller) == 0) {
                 state.callers[usize::from(caller)].phase = Idle;
             }
@@ -176,33 +186,27 @@ impl Variant {
         for entry in state.queue.iter_mut().filter(|entry| self.process(entry.owner.caller) == 0) {
             entry.hears = false;
         }
-        let callers = (0..self.callers).filter(|caller| self.process(*caller) == 0);
-        for caller in callers.clone() {
-            state.callers[usize::from(caller)].is_in_doubt |= state.is_asking(Owner::present(caller));
+        for caller in (0..self.callers).filter(|caller| self.process(*caller) == 0) {
+            let caller = &mut state.callers[usize::from(caller)];
+            caller.is_in_doubt |= replace(&mut caller.has_question, false);
+            caller.channel = caller.channel.and(Some(Channel::Replaced));
         }
-        let Process { sent, late, told, .. } = &mut state.processes[0];
+        let Process { sent, late, told, told_late, .. } = &mut state.processes[0];
         for command in replace(sent, Few::EMPTY).iter() {
             // A release that names nobody is sent again, which covers a late one.
             if !matches!(command, Command::End { next: None, .. }) {
                 late.push(command);
             }
         }
-        told.retain(|told| matches!(told, Told::Renewed { .. }));
-        for caller in callers {
-            if state.callers[usize::from(caller)].phase == Waits && self.has(Rule::FreshTokenOnNewConnection)
-            {
-                self.leave(state, caller, false, None);
-                state.callers[usize::from(caller)].phase = Waits;
-            }
-        }
+        *told_late = replace(told, Few::EMPTY);
+        told_late.retain(Told::outlasts_break);
     }
 
     // ---- What callers do.
 
     pub(super) fn caller_steps(&self, from: &State, caller: u8, out: &mut Vec<State>) {
-        let Process { sent, told, .. } = from.processes[self.process(caller)];
         // There is no end of states without a bound.
-        if sent.len() >= 2 || self.scene == Scene::Tokens && (sent.len() >= 1 || told.len() >= 2) {
+        if from.processes[self.process(caller)].sent.len() >= 2 {
             return;
         }
         let (at, is_old) = (usize::from(caller), self.is_old(caller));
@@ -211,6 +215,7 @@ impl Variant {
             change(&mut state);
             out.push(state);
         };
+        let may_poll = from.faults.polls > 0 && self.process(caller) == 0;
         match from.callers[at].phase {
             Idle if from.callers[at].calls > 0 => {
                 let mut come = |change: &dyn Fn(&mut State)| {
@@ -225,6 +230,9 @@ impl Variant {
                 if !is_old {
                     come(&|state| self.question(state, caller));
                 }
+                if may_poll {
+                    come(&|state| self.poll(state, caller));
+                }
                 if self.scene == Scene::OneProcess && caller < 2 {
                     come(&|state| state.callers[at].phase = Stands);
                 }
@@ -235,8 +243,11 @@ impl Variant {
                 step(&|state| state.callers[at].phase = Idle);
             }
             Waits => {
-                let may_ask = from.callers[at].is_late || !from.has_just_asked(Owner::present(caller));
-                if may_ask && self.has(Rule::AsksAgain) {
+                let may_ask = !from.callers[at].has_question && self.has(Rule::AsksAgain);
+                if may_ask && may_poll {
+                    step(&|state| self.poll(state, caller));
+                }
+                if may_ask {
                     step(&|state| {
                         if is_old { self.take_first(state, caller) } else { self.question(state, caller) }
                     });
@@ -254,7 +265,7 @@ impl Variant {
                     let phase = from.callers[next.at()].phase;
                     if phase == Stands || phase == Waits && !self.has(Rule::NamesOnlyWhoHasNotAsked) {
                         step(&|state| {
-                            let question = state.new_question(next);
+                            let question = self.new_question(state, next);
                             self.leave(state, caller, false, Some(question));
                         });
                     }
@@ -263,15 +274,48 @@ impl Variant {
         }
     }
 
-    pub(super) fn take_first(&self, state: &mut State, caller: u8) {
-        state.callers[usize::from(caller)].phase = Waits;
-        let command = Command::Take { owner: Owner::present(caller), age: 0 };
+    /// A waiter sends a command, and waits for the answer.
+    fn send(&self, state: &mut State, caller: u8, command: Command) {
+        let waiter = &mut state.callers[usize::from(caller)];
+        (waiter.phase, waiter.has_question) = (Waits, true);
         state.processes[self.process(caller)].sent.push(command);
     }
 
+    pub(super) fn take_first(&self, state: &mut State, caller: u8) {
+        self.send(state, caller, Command::Take { owner: Owner::present(caller), age: 0, by: By::Question });
+    }
+
+    /// A waiter goes on without the queue, where its entries stay.
+    fn poll(&self, state: &mut State, caller: u8) {
+        state.faults.polls -= 1;
+        let channel = &mut state.callers[usize::from(caller)].channel;
+        let by = if channel.is_some() { By::Fallback } else { By::Question };
+        *channel = channel.filter(|_| self.has(Rule::KnownAfterFallback));
+        self.send(state, caller, Command::Take { owner: Owner::present(caller), age: 0, by });
+    }
+
     pub(super) fn question(&self, state: &mut State, caller: u8) {
-        let question = state.new_question(Owner::present(caller));
-        state.processes[self.process(caller)].sent.push(Command::Ask(question));
+        let waiter = &mut state.callers[usize::from(caller)];
+        if waiter.channel != Some(Channel::Present) {
+            waiter.asked = TTL;
+        }
+        let question = self.new_question(state, Owner::present(caller));
+        self.send(state, caller, Command::Ask(question));
+    }
+
+    /// A question that a waiter sends, or a release for it.
+    fn new_question(&self, state: &mut State, owner: Owner) -> Question {
+        state.each_question(|question| {
+            if question.owner == owner {
+                question.back = 3.min(question.back + 1);
+            }
+        });
+        let waiter = &mut state.callers[owner.at()];
+        (waiter.phase, waiter.channel) = (Waits, Some(Channel::Present));
+        if !self.has(Rule::DatedFromAnswered) {
+            waiter.asked = 0;
+        }
+        Question { owner, age: 0, back: 0 }
     }
 
     /// A caller ends its wait or its lease.
@@ -293,7 +337,8 @@ impl Variant {
 
     fn release(&self, state: &mut State, owner: Owner, keeps: bool, next: Option<Question>) {
         if owner.is_gone() {
-            let is_in_doubt = state.is_asking(owner) && self.has(Rule::ReleasesInDoubt);
+            let is_noticed = self.has(Rule::NamedIsInDoubt) || !state.is_named(owner);
+            let is_in_doubt = state.is_asking(owner) && is_noticed && self.has(Rule::ReleasesInDoubt);
             let owed = state.owed_mut(owner);
             if is_in_doubt {
                 *owed = Owed::InDoubt;
@@ -317,7 +362,8 @@ impl Variant {
         state.note = state.note.map(|(note, left)| (note, left - 1)).filter(|(_, left)| *left > 0);
         state.kept = state.kept.saturating_sub(1);
         for caller in 0..self.callers {
-            let phase = &mut state.callers[usize::from(caller)].phase;
+            let Caller { phase, asked, granted, .. } = &mut state.callers[usize::from(caller)];
+            (*asked, *granted) = (TTL.min(*asked + 1), TTL.min(*granted + 1));
             if let Holds(left) = phase {
                 *left -= 1;
                 if *left == 0 {

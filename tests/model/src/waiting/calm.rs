@@ -4,10 +4,11 @@ use std::{collections::HashMap, hash::BuildHasher};
 
 use foldhash::quality::FixedState;
 
+use super::few::Few;
 use super::server::Link;
 use super::{
-    Command, Holds, Idle, KEPT_FOR, NONE, Note, Owed, Owner, Rule, Scene, Stands, State, TOKENS, Variant,
-    Waits,
+    Channel, Command, Holds, Idle, KEPT_FOR, NONE, Note, Owed, Owner, Rule, Scene, Stands, State, TOKENS,
+    Variant, Waits,
 };
 
 /// For how many ticks the callers of a state wait.
@@ -105,7 +106,7 @@ impl Variant {
         }
     }
 
-    /// Everything that is under way arrives.
+    /// Everything that is under way arrives, except what a broken connection tells.
     fn settle(&self, state: &mut State) {
         let mut out = vec![];
         while self.settle_one(state, &mut out) && !state.is_overfull {
@@ -118,6 +119,7 @@ impl Variant {
     fn settle_one(&self, state: &mut State, out: &mut Vec<State>) -> bool {
         for process in 0..state.processes.len() {
             let on = &mut state.processes[process];
+            on.told_late = Few::EMPTY;
             if let Some(command) = on.late.first() {
                 on.late.remove(0);
                 self.serve(*state, command, Link { hears: false, ..LINK }, out);
@@ -130,7 +132,7 @@ impl Variant {
             }
             if let Some(told) = on.told.first() {
                 on.told.remove(0);
-                self.hear(*state, told, out);
+                self.hear(*state, told, Channel::Present, out);
                 return true;
             }
         }

@@ -51,14 +51,6 @@ impl<T: Copy + Ord, const N: usize> Few<T, N> {
         let old = std::mem::replace(self, Self::EMPTY);
         old.iter().filter(|item| is_kept(*item)).enumerate().for_each(|(at, item)| self.0[at] = Some(item));
     }
-
-    /// Sorts a list whose order does not matter, and leaves one of each.
-    pub(super) fn sort(&mut self) {
-        let len = self.len();
-        self.0[..len].sort_unstable();
-        let mut latest = None;
-        self.retain(|item| latest.replace(item) != Some(item));
-    }
 }
 
 impl<T: Copy + Ord + Hash, const N: usize> Hash for Few<T, N> {

@@ -1,13 +1,14 @@
 //! What the server does with a command.
 
 use super::{
-    Command, Entry, KEPT_FOR, Lock, Note, Owner, POLLED_FOR, Question, Rule, Scene, State, TTL, Told, Variant,
+    By, Command, Entry, GRANTED, KEPT_FOR, Lock, Note, Owner, POLLED_FOR, Question, Rule, Says, Scene, State,
+    TTL, Told, Variant,
 };
 
 /// What the server knows of connections, and they of it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Link {
-    /// Whether answers to this command, and messages to the channel that it names, arrive.
+    /// Whether the connection of this command is whole, and with it the channel that it names.
     pub(super) hears: bool,
     /// Whether the server has noticed which connections are broken, and who is silent.
     pub(super) knows: bool,
@@ -16,8 +17,14 @@ pub(super) struct Link {
 impl Variant {
     pub(super) fn serve(&self, mut state: State, command: Command, link: Link, out: &mut Vec<State>) {
         match command {
-            Command::Take { owner, age } => {
-                self.take(&mut state, owner, age, link);
+            Command::Take { owner, age, by } => {
+                let says = self.take(&mut state, owner);
+                self.tell(&mut state, link.hears, Told { owner, by, says, age });
+                out.push(state);
+            }
+            Command::Confirm { owner, age } => {
+                let says = if state.extend(owner) { GRANTED } else { Says::Refused };
+                self.tell(&mut state, link.hears, Told { owner, by: By::Confirmation, says, age });
                 out.push(state);
             }
             Command::Ask(question) => self.ask(state, question, link, out),
@@ -28,22 +35,27 @@ impl Variant {
         }
     }
 
-    /// `SET NX`, and the script of an older version, which does the same.
-    fn take(&self, state: &mut State, owner: Owner, age: u8, link: Link) {
+    /// `SET NX` and `GET`, and the script of an older version, which does the same. An owner that finds its own
+    /// value extends its lease only if it wants a fencing token.
+    fn take(&self, state: &mut State, owner: Owner) -> Says {
         if state.lock.is_none() {
             self.give(state, owner, false);
-            return self.tell(state, link.hears, Told::granted(owner, age, true));
         }
-        if owner.is_gone() {
-            self.tell(state, link.hears, Told::Wait { owner, confirms: false });
+        if self.scene == Scene::Tokens && self.has(Rule::FencedPollExtends) {
+            state.extend(owner);
+        }
+        if state.is_locked_by(owner) {
+            return GRANTED;
         }
         if self.is_old(owner.caller) && self.has(Rule::OldWaitersAreSeen) {
             state.note = state.note.or(Some((Note::OldWaiters, POLLED_FOR)));
         }
+        Says::Refused
     }
 
     fn ask(&self, mut state: State, question: Question, link: Link, out: &mut Vec<State>) {
-        let Question { owner, age, back, confirms } = question;
+        let Question { owner, age, back } = question;
+        let answer = |says| Told { owner, by: By::Question, says, age };
         let place = state.queue.iter().position(|entry| entry.owner == owner);
         if self.has(Rule::QuestionNamesEntry) {
             state.queue.retain(|entry| entry.owner != owner || entry.back != back + 1);
@@ -52,7 +64,7 @@ impl Variant {
             if self.has(Rule::QuestionExtends) {
                 lock.left = TTL;
             }
-            self.tell(&mut state, link.hears, Told::granted(owner, age, false));
+            self.tell(&mut state, link.hears, answer(GRANTED));
             return out.push(state);
         }
         let is_olds = state.lock.is_some_and(|lock| self.is_old(lock.owner.caller));
@@ -62,19 +74,17 @@ impl Variant {
         let is_polled = matches!(state.note, Some((Note::Polled, _)));
         if state.lock.is_none() && (is_polled || state.queue.first().is_none()) {
             self.give(&mut state, owner, false);
-            self.tell(&mut state, link.hears, Told::granted(owner, age, true));
+            self.tell(&mut state, link.hears, answer(GRANTED));
             return out.push(state);
         }
         if !is_polled {
             state.enqueue(Entry { owner, age, back, hears: link.hears }, place);
         }
         let Some(lock) = &mut state.lock else {
-            return self.hand_over(state, Some((owner, back)), link, out);
+            return self.hand_over(state, Some((question, By::Question)), link, out);
         };
         lock.is_marked |= !is_polled;
-        if confirms || owner.is_gone() {
-            self.tell(&mut state, link.hears, Told::Wait { owner, confirms });
-        }
+        self.tell(&mut state, link.hears, answer(if is_polled { Says::Refused } else { Says::Queued }));
         out.push(state);
     }
 
@@ -88,8 +98,7 @@ impl Variant {
         out: &mut Vec<State>,
     ) {
         let Some(lock) = state.lock.filter(|lock| lock.owner == owner) else {
-            let names_all = self.has(Rule::ReleaseNamesAllEntries);
-            state.queue.retain(|entry| entry.owner != owner || !names_all && entry.back != 0);
+            state.queue.retain(|entry| entry.owner != owner);
             return out.push(state);
         };
         if keeps {
@@ -98,49 +107,53 @@ impl Variant {
             return out.push(state);
         }
         state.lock = None;
-        // Without the mark, no queue is read.
-        if self.is_old(owner.caller) || next.is_none() && !lock.is_marked {
+        // Without the mark, no queue is read, unless the owner has waited in it.
+        let is_alone = !lock.is_marked && !state.queue.iter().any(|entry| entry.owner == owner);
+        if self.is_old(owner.caller) || next.is_none() && is_alone {
             return out.push(state);
         }
-        if let Some(Question { owner, age, .. }) = next.filter(|_| !lock.is_marked && state.note.is_none()) {
+        if let Some(Question { owner, age, .. }) = next.filter(|_| is_alone && state.note.is_none()) {
             // The script does so unless the waiter wants a token or has waited for long.
             let mut passed_on = state;
             self.give(&mut passed_on, owner, false);
-            self.tell(&mut passed_on, link.hears, Told::granted(owner, age, true));
+            self.tell(&mut passed_on, link.hears, Told { owner, by: By::Release, says: GRANTED, age });
             out.push(passed_on);
         }
         if self.has(Rule::HolderNamesItsEntries) {
             state.queue.retain(|entry| entry.owner != owner);
         }
-        if let Some(Question { owner, age, back, .. }) = next {
+        if let Some(Question { owner, age, back }) = next {
             state.enqueue(Entry { owner, age, back, hears: link.hears }, None);
         }
-        self.hand_over(state, next.map(|next| (next.owner, next.back)), link, out);
+        self.hand_over(state, next.map(|next| (next, By::Release)), link, out);
     }
 
     pub(super) fn renew(&self, state: &mut State, owner: Owner, age: u8) {
         state.renewal = None;
-        if let Some(lock) = state.lock.as_mut().filter(|lock| lock.owner == owner) {
-            lock.left = TTL;
-            if !owner.is_gone() {
-                self.tell(state, true, Told::Renewed { owner, age });
-            }
+        if state.extend(owner) && !owner.is_gone() {
+            self.tell(state, true, Told { owner, by: By::Renewal, says: GRANTED, age });
         }
     }
 
     /// Gives the free lock to the first waiter that hears and has asked lately. The server may not have
     /// noticed that a waiter does not hear any more, and a waiter may have been silent or not.
-    fn hand_over(&self, mut state: State, asks: Option<(Owner, u8)>, link: Link, out: &mut Vec<State>) {
+    fn hand_over(&self, mut state: State, asker: Option<(Question, By)>, link: Link, out: &mut Vec<State>) {
         while let Some(Entry { owner, age, back, hears }) = state.queue.first() {
             state.queue.remove(0);
-            let asks = asks == Some((owner, back));
+            let asks = asker.is_some_and(|(question, _)| (question.owner, question.back) == (owner, back));
             let is_there = asks || hears && !state.processes[self.process(owner.caller)].hangs;
             let may_be_silent = !asks && !link.knows && (owner.is_gone() || age == TTL);
             let passes_over = self.has(Rule::DeadArePassedOver);
             if is_there || !link.knows || !passes_over {
                 let mut given = state;
                 self.give(&mut given, owner, true);
-                self.tell(&mut given, if asks { link.hears } else { hears }, Told::granted(owner, age, true));
+                if !asks {
+                    self.tell(&mut given, hears, Told { owner, by: By::Message, says: GRANTED, age: 0 });
+                }
+                if let Some((Question { owner, age, .. }, by)) = asker {
+                    let says = if asks { GRANTED } else { Says::Queued };
+                    self.tell(&mut given, link.hears, Told { owner, by, says, age });
+                }
                 out.push(given);
             }
             if is_there && !may_be_silent || !passes_over {
@@ -157,37 +170,42 @@ impl Variant {
             return;
         }
         for process in &mut state.processes {
-            for told in process.told.iter_mut() {
-                if let Told::Granted { owner, is_outdated, .. } = told {
-                    *is_outdated = !owner.is_gone();
+            for told in process.told.iter_mut().chain(process.told_late.iter_mut()) {
+                if let Says::Granted { is_outdated } = &mut told.says {
+                    *is_outdated |= told.owner != owner && !told.owner.is_gone();
                 }
             }
-            process.told.sort();
         }
-        for caller in &mut state.callers {
+        for (_, caller) in (0..).zip(&mut state.callers).filter(|(at, _)| Owner::present(*at) != owner) {
             caller.is_outdated = caller.is_outdated.map(|_| true);
         }
     }
 
     /// An answer or a message sets out.
-    fn tell(&self, state: &mut State, hears: bool, mut told: Told) {
-        let process = &mut state.processes[self.process(told.owner().caller)];
-        if !hears || process.hangs {
+    fn tell(&self, state: &mut State, hears: bool, told: Told) {
+        let process = &mut state.processes[self.process(told.owner.caller)];
+        if process.hangs {
             return;
         }
-        if told.owner().is_gone() && state.faults.breaks == 0 {
+        if !hears {
+            if told.outlasts_break() {
+                process.told_late.push(told.normalised());
+            }
+        } else if told.owner.is_gone() && state.faults.breaks == 0 {
             // It cannot be lost any more. What follows it may follow at any time, so it need not wait here.
-            return self.release_nobody(state, told);
+            self.release_nobody(state, told);
+        } else {
+            process.told.push(told.normalised());
         }
-        if let Told::Granted { is_anew, .. } = &mut told {
-            *is_anew &= self.scene == Scene::Tokens;
-        }
-        process.told.push(told.normalised());
-        process.told.sort();
     }
 }
 
 impl State {
+    /// Lets the lock last for a ttl from now, if it is this owner's.
+    fn extend(&mut self, owner: Owner) -> bool {
+        self.lock.as_mut().filter(|lock| lock.owner == owner).map(|lock| lock.left = TTL).is_some()
+    }
+
     /// The queue is ordered by arrival, and a question says for how long its owner has waited: its entry
     /// comes in the place of an earlier one.
     fn enqueue(&mut self, new: Entry, place: Option<usize>) {
