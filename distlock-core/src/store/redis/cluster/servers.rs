@@ -237,3 +237,33 @@ impl Servers {
         });
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+    use crate::token::OwnerToken;
+
+    /// They would ask by themselves, but up to 1.2 s later.
+    #[tokio::test]
+    async fn waiters_ask_at_once_when_a_slot_begins_to_move_or_has_another_server() {
+        let servers = Servers::new(vec![Endpoint::from_url("redis://seed/").unwrap()], Settings::default());
+        let owner = OwnerToken::random();
+        servers.waiters.asks(&owner, Duration::MAX, None, &"channel".into());
+        let has_to_ask = || servers.waiters.hint(owner).now_or_never().is_some();
+        for (host, has_changed) in [("one", true), ("one", false), ("other", true)] {
+            servers.replace(vec![Range {
+                first: 0,
+                last: 7,
+                primary: (host.to_owned(), 1),
+                replicas: Vec::new(),
+            }]);
+            assert_eq!(has_to_ask(), has_changed);
+        }
+        servers.note_moving(7);
+        assert!(has_to_ask());
+        servers.note_moved(7, servers.node_of(0).unwrap());
+        assert!(has_to_ask());
+    }
+}
