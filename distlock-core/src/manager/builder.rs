@@ -213,6 +213,13 @@ enum StoreChoice {
 
 impl LockManagerBuilder {
     /// Sets the URL of the store: one of those that [`LockManager::connect`] lists, with its parameters.
+    ///
+    /// # Examples
+    /// ```
+    /// # extern crate distlock_core as distlock;
+    /// let manager = distlock::LockManager::builder().url("memory://").build()?;
+    /// # Ok::<(), distlock::LockError>(())
+    /// ```
     pub fn url(mut self, url: impl Into<String>) -> Self {
         self.choice = Some(StoreChoice::Url(url.into()));
         self
@@ -324,6 +331,8 @@ impl LockManagerBuilder {
 
     /// Sets certificates of your own for a URL with TLS: `rediss://`, `valkeys://`, `redlocks://`,
     /// `rediss-cluster://` or `rediss-sentinel://`. A [`client`](Self::client) brings its own.
+    ///
+    /// See [`Tls`](crate::Tls) for an example.
     #[cfg(feature = "tls")]
     pub fn tls(mut self, tls: crate::store::Tls) -> Self {
         self.settings.tls = Some(tls);
@@ -364,6 +373,14 @@ impl LockManagerBuilder {
     /// Sets the namespace of the keys. The default is `lock`: a lock on `order:42` is then the Redis key
     /// `lock:order:42`. An empty namespace leaves keys as they are. Braces in
     /// it must be balanced and not empty: they are a Redis Cluster hash tag.
+    ///
+    /// # Examples
+    /// ```
+    /// # extern crate distlock_core as distlock;
+    /// // A lock on `order:42` is the Redis key `shop:order:42`.
+    /// let manager = distlock::LockManager::builder().url("memory://").namespace("shop").build()?;
+    /// # Ok::<(), distlock::LockError>(())
+    /// ```
     pub fn namespace(mut self, namespace: impl Into<String>) -> Self {
         self.overrides.namespace = Some(namespace.into());
         self
@@ -371,6 +388,14 @@ impl LockManagerBuilder {
 
     /// Sets how long a lease lasts without renewal if a request does not say: 10 ms to 366 days. The default
     /// is 30 s.
+    ///
+    /// # Examples
+    /// ```
+    /// # extern crate distlock_core as distlock;
+    /// let ttl = std::time::Duration::from_secs(10);
+    /// let manager = distlock::LockManager::builder().url("memory://").ttl(ttl).build()?;
+    /// # Ok::<(), distlock::LockError>(())
+    /// ```
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.overrides.ttl = Some(ttl);
         self
@@ -379,6 +404,15 @@ impl LockManagerBuilder {
     /// Sets how long to wait at most for the server's answer, above zero. The default is 1 s. For URLs and
     /// clients; a
     /// [`shutdown`](LockManager::shutdown) waits for as long for other runtimes, whatever the store.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # extern crate distlock_core as distlock;
+    /// # async fn example() -> Result<(), distlock::LockError> {
+    /// let builder = distlock::LockManager::builder().url("redis://redis.far-away.example");
+    /// let manager = builder.response_timeout(std::time::Duration::from_secs(3)).connect().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn response_timeout(mut self, timeout: Duration) -> Self {
         self.overrides.response_timeout = Some(timeout);
         self
@@ -386,6 +420,15 @@ impl LockManagerBuilder {
 
     /// Sets how long making a connection may take at most, above zero. The default is 1 s. For URLs and
     /// clients.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # extern crate distlock_core as distlock;
+    /// # async fn example() -> Result<(), distlock::LockError> {
+    /// let builder = distlock::LockManager::builder().url("redis://redis.far-away.example");
+    /// let manager = builder.connect_timeout(std::time::Duration::from_secs(3)).connect().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
         self.overrides.connect_timeout = Some(timeout);
         self
@@ -512,8 +555,8 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets the runtime on which [`blocking_acquire`](crate::LockRequest::blocking_acquire) acquires and its
-    /// lease is renewed. It must be driven for as long as the lease is held.
+    /// Sets the runtime on which [`blocking_acquire`](crate::LockRequest::blocking_acquire) acquires and
+    /// releases. It must be driven for as long as the lease is held.
     ///
     /// The default is the runtime that is current when the manager is made, if it has threads of its own. If
     /// there is none, or if it has ended or does not begin within 200 ms because nobody drives it, the
@@ -530,6 +573,14 @@ impl LockManagerBuilder {
     /// # Errors
     /// [`LockError::Config`] for a missing or unknown URL, for a namespace with unbalanced or empty braces,
     /// for an owner that is not a label, and for settings out of range.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # extern crate distlock_core as distlock;
+    /// // The program starts even while its server is down.
+    /// let manager = distlock::LockManager::builder().url("redis://redis.internal").build()?;
+    /// # Ok::<(), distlock::LockError>(())
+    /// ```
     pub fn build(self) -> Result<LockManager, LockError> {
         Ok(self.assemble()?.0)
     }
@@ -544,6 +595,14 @@ impl LockManagerBuilder {
     ///
     /// # Cancel safety
     /// Nothing is left behind.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # extern crate distlock_core as distlock;
+    /// # async fn example() -> Result<(), distlock::LockError> {
+    /// let manager = distlock::LockManager::builder().url("redis://redis.internal").connect().await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn connect(self) -> Result<LockManager, LockError> {
         let (manager, probe) = self.assemble()?;
         if let Some(probe) = probe {

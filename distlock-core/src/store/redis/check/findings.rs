@@ -8,7 +8,7 @@ use super::{
 };
 use crate::store::{Check, CheckState, CheckSubject, Right, ServerDiagnosis};
 
-/// The oldest versions that locks are tested on.
+/// The oldest versions that are accepted.
 const OLDEST_REDIS: (u32, u32) = (6, 2);
 const OLDEST_VALKEY: (u32, u32) = (7, 2);
 
