@@ -162,6 +162,8 @@ impl Drop for LockGuard {
         if !*self.has_left.get_mut() {
             self.leave_to_keeper();
         }
+        #[cfg(feature = "testing")]
+        self.keeper.shared.test_leases.remove(&self.lease);
         self.keeper.shared.guards.end();
     }
 }

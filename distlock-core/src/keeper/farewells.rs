@@ -4,7 +4,7 @@ use std::{
     collections::VecDeque,
     future::{pending, poll_fn},
     panic::AssertUnwindSafe,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Acquire},
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -129,8 +129,12 @@ impl KeeperState {
     pub(super) fn next_unfinished(&self) -> Option<Unfinished<'_>> {
         loop {
             let mut farewell = self.owed.lock().farewells.pop_front()?;
+            // A release that was overdue is sent again only for a waiter of this runtime, which counts on it.
+            let is_released =
+                farewell.lease.as_ref().is_some_and(|lease| lease.is_release_answered.load(Acquire))
+                    && self.wait_queues.find(&farewell.key).is_none();
             if farewell.life.lost_question
-                || poll_once(|cx| self.poll_sent_release(&mut farewell, cx)) != Some(true)
+                || !is_released && poll_once(|cx| self.poll_sent_release(&mut farewell, cx)) != Some(true)
             {
                 return Some(Unfinished { keeper: self, farewell: Some(farewell) });
             }

@@ -6,13 +6,12 @@
 
 use std::{
     collections::VecDeque,
-    mem::take,
     panic::AssertUnwindSafe,
     sync::{Arc, Weak, atomic::Ordering},
     time::Duration,
 };
 
-use futures_util::{FutureExt, StreamExt, stream};
+use futures_util::{FutureExt, future::join_all};
 use tokio::{sync::mpsc::Receiver, time::sleep};
 
 use super::KeeperState;
@@ -29,16 +28,24 @@ const AT_ONCE: usize = 64;
 #[derive(Default)]
 pub(super) struct Ended {
     leases: VecDeque<Weak<Lease>>,
-    /// The oldest release was answered since the task's latest look.
-    has_moved: bool,
+    /// How many of them are overdue at the task's next look.
+    overdue: usize,
 }
 
 impl Ended {
     fn forget_answered(&mut self) {
         while self.leases.front().is_some_and(|lease| lease.strong_count() == 0) {
             self.leases.pop_front();
-            self.has_moved = true;
+            self.overdue = 0;
         }
+    }
+
+    /// Lets all that have no answer be overdue at the next look, unless the oldest is answered before. Returns whether
+    /// there are any.
+    fn begin_look(&mut self) -> bool {
+        self.leases.retain(|lease| lease.strong_count() > 0);
+        self.overdue = self.leases.len();
+        self.overdue > 0
     }
 }
 
@@ -55,31 +62,34 @@ impl KeeperState {
 
     /// The task that watches. It ends with the keeper, which has the sender.
     pub(super) async fn release_overdue(keeper: Weak<Self>, mut wake: Receiver<()>) {
-        // How many leases were left at the latest look.
-        let mut seen = 0;
-        while seen > 0 || wake.recv().await.is_some() {
+        let mut has_work = false;
+        while has_work || wake.recv().await.is_some() {
             let Some(keeper) = keeper.upgrade() else { return };
-            let overdue: Vec<_> = {
-                let mut ended = keeper.ended.lock();
-                ended.forget_answered();
-                let number = if take(&mut ended.has_moved) { 0 } else { seen };
-                seen = ended.leases.len() - number;
-                ended.leases.drain(..number).collect()
-            };
-            let release = |lease| AssertUnwindSafe(keeper.release_once(lease)).catch_unwind().map(drop);
-            stream::iter(overdue).for_each_concurrent(AT_ONCE, release).await;
+            while let Some(overdue) = keeper.take_overdue() {
+                let release = |lease| AssertUnwindSafe(keeper.release_once(lease)).catch_unwind();
+                join_all(overdue.iter().filter_map(Weak::upgrade).map(release)).await;
+            }
+            has_work = keeper.ended.lock().begin_look();
             drop(keeper);
             sleep(ANSWERED_WITHIN).await;
         }
     }
 
-    /// The runtime goes on with its own release, and reports what fails.
-    async fn release_once(&self, lease: Weak<Lease>) {
-        let Some(lease) = lease.upgrade() else { return };
+    /// The next leases to release. A runtime that goes on meanwhile does the rest.
+    fn take_overdue(&self) -> Option<Vec<Weak<Lease>>> {
+        let mut ended = self.ended.lock();
+        ended.forget_answered();
+        let number = ended.overdue.min(AT_ONCE);
+        ended.overdue -= number;
+        (number > 0).then(|| ended.leases.drain(..number).collect())
+    }
+
+    /// If it fails, the runtime goes on with its own release, and reports what fails.
+    async fn release_once(&self, lease: Arc<Lease>) {
         // Before it is sent: the runtime's release may find the key gone.
         lease.released.store(true, Ordering::Release);
         let keep_until = lease.keep_until(Moment::now());
-        let _ =
-            send_with_retries(|| self.shared.send_release(&lease.key, &lease.owner, keep_until, None)).await;
+        let release = || self.shared.send_release(&lease.key, &lease.owner, keep_until, None);
+        lease.is_release_answered.store(send_with_retries(release).await.is_ok(), Ordering::Release);
     }
 }

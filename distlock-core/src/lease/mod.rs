@@ -56,6 +56,8 @@ pub(crate) struct Lease {
     pub(crate) above: OnceLock<Arc<Lease>>,
     /// A shutdown, or this library's thread, releases the lease. The guard's own release may find the key gone.
     pub(crate) released: AtomicBool,
+    /// The store has answered the release of this library's thread.
+    pub(crate) is_release_answered: AtomicBool,
     /// The bodies that run under the lease.
     pub(crate) bodies: Count,
     pub(crate) span: HoldSpan,
@@ -119,6 +121,7 @@ impl Lease {
             life: Life { stage: Stage::Holds, ..owner.life },
             above: OnceLock::new(),
             released: AtomicBool::new(false),
+            is_release_answered: AtomicBool::new(false),
             bodies: Count::default(),
             loss: Notify::new(),
             has_at_least_begun: AtomicBool::new(false),

@@ -36,8 +36,14 @@ impl TestLeases {
         if let Some(reason) = state.planned.remove(&lease.key) {
             lease.plan_loss(reason);
         }
-        state.leases.retain(|lease| lease.strong_count() > 0);
         state.leases.push(Arc::downgrade(lease));
+    }
+
+    /// Forgets a lease whose guard has ended. The keeper may have it for longer.
+    pub(crate) fn remove(&self, lease: &Lease) {
+        if let Some(state) = self.0.get() {
+            state.lock().leases.retain(|other| !std::ptr::eq(other.as_ptr(), lease));
+        }
     }
 
     /// Loses the key's lease, or plans the loss of the next one.
