@@ -264,7 +264,8 @@ impl LockRequest {
     ///
     /// Each holder has a [permit](LockGuard::permit) with a number of its own, and a lease of its own: if it crashes, the
     /// others go on, and its permit is free after its ttl. Waiters are served in the order of their arrival. A lock
-    /// without permits on the same key takes permit 0 and excludes no other.
+    /// without permits on the same key takes permit 0 and excludes no other. A call without `wait` overtakes no call of
+    /// its runtime that has `wait`: until that one has its permit, it is refused even if another permit is free.
     ///
     /// Set the same number wherever the key is locked. After it was lowered, the higher permits end with their holders.
     /// A quorum has no permits, and permits have no fencing tokens.

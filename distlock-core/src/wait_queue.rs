@@ -189,12 +189,6 @@ impl WaitQueues {
         Some(Arc::clone(self.queues.lock().get_mut(&name(key))?.get_or_insert_default()))
     }
 
-    /// Whether a task of this runtime comes before a new call. With several permits, only one that was refused does:
-    /// there may be one for each.
-    pub(crate) fn has_waiters(&self, key: &Key) -> bool {
-        self.find(key).is_some_and(|queue| key.permits() == 1 || queue.state.lock().retry.is_some())
-    }
-
     /// Wakes the key's contender: this runtime has just released the key.
     pub(crate) fn notify_released(&self, key: &Key) {
         if let Some(queue) = self.find(key) {

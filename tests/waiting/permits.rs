@@ -337,15 +337,6 @@ async fn what_does_not_go_with_permits_is_refused_with_the_reason() {
 }
 
 #[tokio::test]
-async fn a_call_without_wait_gets_a_free_permit_while_another_call_asks_for_one() {
-    let server = RedisServer::start();
-    let locks = manager(server.url()).await;
-    let lock = || locks.lock("k").permits(2);
-    let (waits, tries) = tokio::join!(lock().wait(SOON).acquire(), lock().try_acquire());
-    assert_ne!(waits.unwrap().permit(), tries.unwrap().expect("a permit is free").permit());
-}
-
-#[tokio::test]
 async fn a_permit_whose_grant_was_not_heard_of_is_released_on_a_server_without_wait_queues() {
     let server = RedisServer::start();
     server.command::<()>(&["ACL", "SETUSER", "default", "resetchannels"]).await;

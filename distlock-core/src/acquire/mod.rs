@@ -95,7 +95,7 @@ impl Call<'_> {
     pub(crate) async fn acquire(&self, wait: Wait) -> Result<LockGuard, LockError> {
         let answer = match wait {
             // A call without `wait` must not overtake the waiters of this runtime, even if the key is free.
-            Wait::No if self.keeper.wait_queues.has_waiters(self.key) => self.ask_who_holds().await,
+            Wait::No if self.keeper.wait_queues.find(self.key).is_some() => self.ask_who_holds().await,
             Wait::No => {
                 let mut asking = OwnerOfCall { call: self, owner: self.new_owner() };
                 self.ask(&mut asking.owner, None, &self.reached_key).await
