@@ -280,13 +280,16 @@ impl Store for Node {
     ) -> StoreFuture<bool> {
         let (key, owner, node) = (key.clone(), *owner, self.clone());
         self.call(true, move |store, rate| {
-            let taken = store.take_again(&key, &owner, by(rate, rest_of_ttl), fence);
+            let (holder, taken) =
+                (store.inspect(&key), store.take_again(&key, &owner, by(rate, rest_of_ttl), fence));
             let Self { world, server, .. } = node.clone();
             Box::pin(async move {
-                let taken = taken.await?;
+                // An acquire may have come after the break. The node then says that the owner has the key, which it
+                // does not renew.
+                let (was_free, taken) = (holder.await?.is_none(), taken.await?);
                 let is_broken = server.lock().unwrap().broken.contains(&HolderId::from(&owner));
                 world.heals.fetch_add(taken.into(), Ordering::Relaxed);
-                world.heals_broken.fetch_or(taken && is_broken, Ordering::Relaxed);
+                world.heals_broken.fetch_or(was_free && taken && is_broken, Ordering::Relaxed);
                 Ok(taken)
             })
         })
