@@ -277,3 +277,17 @@ async fn a_break_of_a_holder_that_has_finished_meanwhile_leaves_its_work_done() 
         assert!(is_done(&work(other.lock("k").once(DAY)).await));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_that_ends_during_the_look_for_done_work_is_not_handed_out() {
+    let locks = LockManager::builder().store(BadAtNotes(MemoryStore::new())).build().unwrap();
+    let call = tokio::spawn(locks.lock("k").once(DAY).acquire());
+    // Between the grant and the second answer.
+    sleep(Duration::from_secs(15)).await;
+    locks.shutdown().await;
+    let refused = call.await.unwrap();
+    assert!(
+        matches!(&refused, Err(LockError::Store { source, .. }) if source.kind() == StoreErrorKind::ShutDown),
+        "{refused:?}"
+    );
+}

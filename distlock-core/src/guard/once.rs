@@ -41,7 +41,13 @@ impl LockGuard {
     /// The order matters: whoever only reads first and acquires then may find a key that was done in between.
     pub(crate) async fn unless_done(self, deadline: Option<Instant>) -> Result<Self, LockError> {
         let key = &self.lease.key;
-        if let Err(refusal) = undone(key, self.insist(deadline, |store| store.done(key)).await) {
+        let answer = match (self.insist(deadline, |store| store.done(key)).await, self.status()) {
+            // No guard is handed out that is lost already.
+            (Ok(None), Err(LostReason::Shutdown)) => Err(StoreError::shut_down()),
+            (Ok(None), Err(_)) => Err(StoreError::timed_out()),
+            (answer, _) => answer,
+        };
+        if let Err(refusal) = undone(key, answer) {
             self.finish().await;
             return Err(refusal);
         }
