@@ -269,8 +269,10 @@ impl RedisStore {
     /// Connects, which shows whether the server answers and is fit for locks.
     pub(crate) async fn probe(&self) -> Result<(), StoreError> {
         let Err(mut error) = self.inner.connection().await else { return Ok(()) };
-        // At the start of a program no failover is waited for, unless sentinels have named the replica.
-        if error.kind() == StoreErrorKind::ReadOnly && !self.inner.gate.may_change() {
+        // At the start of a program no failover is waited for, unless sentinels have named the replica. Neither is a
+        // proxy that hangs up on a command.
+        let is_replica = error.kind() == StoreErrorKind::ReadOnly && !self.inner.gate.may_change();
+        if is_replica || error.is_transient() && error.denial().is_some() {
             error = StoreError::new(StoreErrorKind::Unfit, error.to_string());
         }
         Err(error.at(self.address()))

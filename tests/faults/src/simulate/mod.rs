@@ -67,10 +67,10 @@ use plan::{Fault, Kinds, Plan, seconds};
 /// 39042095: as 9484, because the caller's own release had shortened the lease, and not the keeper's.
 /// 41025783: a waiter whose question a read-only server had refused stayed in the wait queue for 10 s.
 /// 72011459: a key that was handed to a waiter which had gone was released once, and the server stood still.
-pub const ONCE_BROKEN: [u64; 26] = [
-    48, 53, 115, 525, 720, 1294, 1741, 3876, 7713, 9484, 48_471, 202_962, 402_643, 409_609, 707_284,
-    1_000_215, 1_008_204, 4_009_290, 4_023_387, 7_010_958, 8_011_578, 33_000_885, 34_066_043, 39_042_095,
-    41_025_783, 72_011_459,
+pub const ONCE_BROKEN: [u64; 29] = [
+    48, 53, 115, 525, 720, 1294, 1741, 3593, 3876, 6244, 7274, 7713, 9484, 48_471, 202_962, 402_643, 409_609,
+    707_284, 1_000_215, 1_008_204, 4_009_290, 4_023_387, 7_010_958, 8_011_578, 33_000_885, 34_066_043,
+    39_042_095, 41_025_783, 72_011_459,
 ];
 
 /// How long after the faults every call has to be served, in s.

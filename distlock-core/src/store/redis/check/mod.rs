@@ -20,7 +20,7 @@ use super::{
     script::Abilities,
 };
 use crate::{
-    error::{StoreError, StoreErrorKind},
+    error::{Denial, StoreError, StoreErrorKind},
     events,
     limits::GrantDelay,
     store::{
@@ -225,7 +225,10 @@ impl Gate {
             Err(error) if error.kind() == StoreErrorKind::Disconnected => {
                 let detail =
                     "a proxy before the server hangs up on EVAL, by which locks are given back; let it pass";
-                return Err(StoreError::new(StoreErrorKind::Unfit, detail));
+                // This connection, too, may have broken by chance. So a call that waits tries again.
+                return Err(
+                    StoreError::new(StoreErrorKind::Unavailable, detail).because_of(Some(Denial::Command))
+                );
             }
             Err(error) if error.kind() != StoreErrorKind::Refused => return Err(error),
             _ => self.asks_nothing.store(true, Ordering::Relaxed),
