@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use distlock::LockManager;
-use test_support::{RedisServer, eventually};
+use test_support::{Proxy, RedisServer, eventually};
 use tokio::time::sleep;
 use tracing::Level;
 
@@ -73,6 +73,15 @@ fn a_connection_that_the_server_closes_is_no_outage() {
             locks.lock("k").acquire().await.unwrap().release().await.unwrap();
             server.command::<u8>(&["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"]).await;
         }
+        // The same under a command.
+        let proxy = Proxy::to(server.port()).await;
+        let locks = LockManager::connect(proxy.url() + "?response_timeout=1m").await.unwrap();
+        proxy.let_requests_flow(false);
+        let call = tokio::spawn(locks.lock("k").acquire());
+        eventually(SOON, async || !proxy.requests_held_back().is_empty()).await;
+        proxy.cut();
+        proxy.let_requests_flow(true);
+        call.await.unwrap().unwrap().release().await.unwrap();
     });
     assert!(!recorder.has(DOWN), "{:?}", recorder.events(DOWN));
 }

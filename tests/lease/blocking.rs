@@ -55,10 +55,12 @@ fn a_manager_outlives_the_runtime_that_it_was_made_on() {
 #[test]
 fn a_blocking_acquire_does_not_wait_for_a_runtime_that_stands_still() {
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-    let locks = runtime.block_on(async { LockManager::in_memory() });
+    let made_there = runtime.block_on(async { LockManager::in_memory() });
+    let named = LockManager::builder().url("memory://").runtime(runtime.handle().clone()).build().unwrap();
     let (send, done) = mpsc::channel();
     thread::spawn(move || {
-        locks_and_releases(&locks);
+        locks_and_releases(&made_there);
+        locks_and_releases(&named);
         send.send(()).unwrap();
     });
     done.recv_timeout(SOON).unwrap();
