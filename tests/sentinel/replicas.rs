@@ -70,6 +70,7 @@ async fn a_renewal_that_a_replica_does_not_have_does_not_count() {
     tokio::time::sleep(Duration::from_millis(2500)).await;
     assert!(guard.is_held());
     servers.replicas[0].pause();
+    guard.renew().await.expect_err("the first renewal after that does not count");
     in_time(SOON, guard.lost()).await;
     servers.replicas[0].resume();
 }

@@ -124,6 +124,16 @@ async fn a_lock_without_the_mark_is_passed_on_without_a_look_at_the_queue() {
     assert_eq!(queue.value().await, owner('c'));
 }
 
+#[tokio::test]
+async fn a_lock_with_the_mark_goes_to_the_queue_before_a_waiter_that_its_release_names() {
+    let queue = Queue::new().await;
+    for name in ['a', 'b'] {
+        queue.run("", "", Some(&entry(name, 0, false, "ears"))).await;
+    }
+    assert_eq!(queue.run(&owner('a'), "", Some(&entry('c', 0, false, "ears"))).await, "waits");
+    assert!(queue.value().await.starts_with(&owner('b')));
+}
+
 /// It was not told of its lease, or too late, and counts from this question.
 #[tokio::test]
 async fn a_question_extends_the_lease_that_its_owner_has() {

@@ -90,6 +90,8 @@ async fn a_call_that_loses_a_key_while_it_waits_begins_again_and_keeps_its_deadl
     assert!(matches!(&busy, Err(LockError::Busy { waited, .. }) if *waited < SECOND * 5), "{busy:?}");
     // The call has given up what it had, or `a` would be free for nobody.
     server.command::<u8>(&["DEL", "lock:a"]).await;
+    // The other one has begun again, although `b` is still held.
+    eventually(SOON, || async { server.has("lock:a").await }).await;
     held.release().await.unwrap();
     let guard = in_time(SOON, waits).await.unwrap().unwrap();
     assert!(guard.is_held());
