@@ -8,6 +8,7 @@ use tokio::time::{Instant, sleep};
 use super::LockGuard;
 use crate::{
     backoff::Backoff,
+    clock::Moment,
     error::{LockError, LostReason, StoreError},
     events,
     holder::Holder,
@@ -41,9 +42,12 @@ impl LockGuard {
     /// The order matters: whoever only reads first and acquires then may find a key that was done in between.
     pub(crate) async fn unless_done(self, deadline: Option<Instant>) -> Result<Self, LockError> {
         let key = &self.lease.key;
-        let answer = match (self.insist(deadline, |store| store.done(key)).await, self.status()) {
+        let answer = self.insist(deadline, |store| store.done(key)).await;
+        let answer = match (answer, self.lease.check_before_poll(Moment::now())) {
             // No guard is handed out that is lost already.
-            (Ok(None), Err(LostReason::Shutdown)) => Err(StoreError::shut_down()),
+            (Ok(None), Err(LockError::Lost { reason: LostReason::Shutdown, .. })) => {
+                Err(StoreError::shut_down())
+            }
             (Ok(None), Err(_)) => Err(StoreError::timed_out()),
             (answer, _) => answer,
         };
