@@ -273,13 +273,12 @@ fn a_release_is_sent_for_a_runtime_that_stands_still() {
     let (still, driven) = (current_thread(), current_thread());
     let locks = still.block_on(LockManager::connect(server.url() + "?response_timeout=1m")).unwrap();
     let lock = |key| locks.lock(key).ttl(Duration::from_secs(600));
-    let released = still.block_on(async {
-        let dropped = lock("dropped").acquire().await.unwrap();
-        let kept = lock("kept").at_least(Duration::from_secs(60)).acquire().await.unwrap();
-        let mut released = Box::pin(lock("released").acquire().await.unwrap().release());
+    let dropped = still.block_on(lock("dropped").acquire()).unwrap();
+    let kept = still.block_on(lock("kept").at_least(Duration::from_secs(60)).acquire()).unwrap();
+    let mut released = Box::pin(still.block_on(lock("released").acquire()).unwrap().release());
+    still.block_on(async {
         assert!((&mut released).now_or_never().is_none());
         drop((dropped, kept));
-        released
     });
     driven.block_on(eventually(SOON, async || {
         let is_kept = (1..=60_000).contains(&server.command::<i64>(&["PTTL", "lock:kept"]).await);

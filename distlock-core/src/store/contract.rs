@@ -229,7 +229,7 @@ pub trait Store: Send + Sync + 'static {
     }
 
     /// Answers the key's holder; `None` if the key is free. A free key whose work is done has a holder that is
-    /// [done](HolderKind::Done).
+    /// [done](crate::HolderKind::Done).
     fn inspect(&self, key: &Key) -> StoreFuture<Option<Holder>>;
 
     /// Lists the holders of all keys in a namespace whose names begin with `prefix`, in no order.
