@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 #[cfg(feature = "credentials")]
-use super::redis::Credentials;
+use super::redis::connect::credentials::Credentials;
 #[cfg(feature = "tls")]
 pub(crate) use super::redis::tls::Tls;
 use crate::{
