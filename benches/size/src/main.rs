@@ -4,12 +4,9 @@
 //! ```sh
 //! cargo run -p size               # crates and times: a quarter of an hour
 //! cargo run -p size -- crates     # crates alone
-//! cargo run -p size -- tokens 389a81c [FOLDER..]   # tokens of our own code, in that revision and now
 //! ```
 //! All programs have tokio with the same features, and the versions of `benches/peers/Cargo.lock`. Each
 //! figure is the shortest of its rounds, because other work of the machine can only make a round longer.
-
-mod tokens;
 
 use std::{
     collections::BTreeSet,
@@ -134,12 +131,6 @@ fn compile(directory: &Path, arguments: &[&str]) -> Result<Duration, Box<dyn Err
 
 fn main() -> Result<(), Box<dyn Error>> {
     let distlock = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").canonicalize()?;
-    let arguments: Vec<_> = env::args().skip(1).collect();
-    if let [command, revision, folders @ ..] = &*arguments
-        && command == "tokens"
-    {
-        return tokens::compare(&distlock, revision, folders);
-    }
     let root = distlock.join("target/size");
     let mut directories = Vec::new();
     for case in &CASES {
@@ -147,7 +138,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         println!("{:<10} {:>4} crates", case.name, crates(&directory)?);
         directories.push(directory);
     }
-    if arguments.iter().any(|argument| argument == "crates") {
+    if env::args().skip(1).any(|argument| argument == "crates") {
         return Ok(());
     }
     for directory in &directories {
