@@ -147,15 +147,28 @@ long_package() {
     rm -rf "${CARGO_HOME:-$HOME/.cargo}"/registry/src/-*/distlock-* target/package-check
     cargo package -p distlock -p distlock-core -p distlock-macros -p distlock-store-tests -p distlock-cli --quiet --allow-dirty --target-dir target/package-check
 }
+# The mutation patches still apply. `cargo run -p mutations` checks that tests notice them.
+long_patches() { cargo test "${all[@]}" --test mutations -- --ignored; }
 
+# Runs the given parts, or all of them, and saves the output of each in target/long.
 long() {
-    local parts
+    local parts part status failed=()
     parts=$(declare -F | sed -n 's/^declare -f long_//p' | xargs)
     echo "parts: $parts"
     install_redis
+    mkdir -p target/long
     for part in ${*:-$parts}; do
-        step "long_$part"
+        # Bash ignores `set -e` to the left of `||`, so a part would only fail if its last command did.
+        set +e
+        (set -e; step "long_$part") 2>&1 | tee "target/long/$part.log"
+        status=$?
+        set -e
+        [ "$status" = 0 ] || failed+=("$part")
     done
+    [ ${#failed[@]} = 0 ] || {
+        echo "test.sh: these parts failed: ${failed[*]}; their output is in target/long" >&2
+        exit 1
+    }
 }
 
 case "${1-}" in

@@ -1,20 +1,25 @@
 //! Breaks promises one at a time, and counts how many schedules it takes to notice.
 //!
-//! Each row of `tests/faults/broken.md` names a patch. It is applied to a copy of the sources, which is built
-//! and runs schedules for a minute at the most with each of the [`Kinds`]. A patch of scripts alone is left to
-//! the server of the simulation, which takes no build. A row without a result is run, and so is one that has
-//! none because the patch was wrong.
+//! `tests/faults/broken.md` lists the patches. Each is applied to a copy of the sources, which is built and
+//! runs schedules for up to a minute with each of the [`Kinds`]. A patch that only changes scripts is applied
+//! by the simulated server, which needs no build. The results go to `target/faults/broken.md`.
 
 use std::{
+    collections::BTreeMap,
     ffi::OsStr,
     fs,
     path::{Path, PathBuf},
     process::Command,
 };
 
-use mutations::{evidence, root, tree::Tree};
+use mutations::{root, tree::Tree, variants};
 
 use crate::{Outcome, simulate::plan::Kinds};
+
+const TABLE_HEAD: &str = "| patch | schedules | seed | seen |\n| --- | --- | --- | --- |\n";
+
+/// Starts the result of a patch that could not be run. The next run retries such a patch.
+const NOT_RUN: &str = "- | |";
 
 /// Runs the patches that have no result, or `only` this one, or all of them `again`.
 ///
@@ -22,31 +27,40 @@ use crate::{Outcome, simulate::plan::Kinds};
 /// A file cannot be read or written, or a patch is missing.
 pub fn run(only: Option<&str>, seconds: u64, again: bool) -> Outcome<()> {
     let root = root();
-    let table = root.join("tests/faults/broken.md");
     let work = root.join("target/faults");
+    fs::create_dir_all(&work)?;
+    let table = work.join("broken.md");
+    let mut results = read_results(&table);
     let tree = Tree::new(root.clone(), work.join("tree"));
-    for (name, result) in evidence::broken(&fs::read_to_string(&table)?) {
-        let is_known = !result.starts_with(['-', '|']);
-        let is_wanted = only.map_or(again || !is_known, |only| only == name);
-        if !is_wanted || result.starts_with(evidence::INVISIBLE) {
+    for name in variants::names(&root)? {
+        let is_known = results.get(&name).is_some_and(|result| !result.starts_with(NOT_RUN));
+        if !only.map_or(again || !is_known, |only| only == name) {
             continue;
         }
-        let patch = evidence::patch_of(&root, &name).ok_or(format!("no patch `{name}`"))?;
+        let patch = variants::patch_of(&root, &name).ok_or(format!("no patch `{name}`"))?;
         let found = if is_of_scripts(&patch)? {
             find(&root, &root.join("target"), &["--scripts".as_ref(), patch.as_os_str()], seconds)
         } else {
             tree.reset()?;
             tree.apply(&patch).and_then(|()| find(tree.path(), &work.join("target"), &[], seconds))
         };
-        let found = found.unwrap_or_else(|fault| format!("- | | {fault}"));
+        let found = found.unwrap_or_else(|fault| format!("{NOT_RUN} {}", fault.replace('\n', " ")));
         println!("{name}: {found}");
-        let text = fs::read_to_string(&table)?;
-        fs::write(
-            &table,
-            text.replace(&format!("| `{name}` | {result} |"), &format!("| `{name}` | {found} |")),
-        )?;
+        results.insert(name, found);
+        let rows: Vec<_> = results.iter().map(|(name, found)| format!("| `{name}` | {found} |\n")).collect();
+        fs::write(&table, TABLE_HEAD.to_owned() + &rows.concat())?;
     }
+    println!("results: {}", table.display());
     Ok(())
+}
+
+/// Reads the results of earlier runs, by patch name.
+fn read_results(table: &Path) -> BTreeMap<String, String> {
+    let row = |line: &str| {
+        let (name, result) = line.strip_prefix("| `")?.strip_suffix(" |")?.split_once("` | ")?;
+        Some((name.to_owned(), result.to_owned()))
+    };
+    fs::read_to_string(table).unwrap_or_default().lines().filter_map(row).collect()
 }
 
 /// Whether a patch changes nothing but scripts.

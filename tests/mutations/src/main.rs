@@ -60,7 +60,8 @@ fn work(options: &Options) -> Result<bool, Box<dyn Error>> {
     }
     // One test binary after the other, so that each is linked anew as seldom as possible.
     chosen.sort_by_key(|patch| (&patch.test, &patch.name));
-    let (folder, file) = (root.join("target/mutations"), root.join("tests/mutations/results.md"));
+    let folder = root.join("target/mutations");
+    let file = folder.join("results.md");
     let (tree, target) = (Tree::new(root.clone(), folder.join("tree")), folder.join("target"));
     fs::create_dir_all(&target)?;
     let mut table = if options.again { Table::default() } else { Table::read(&file) };

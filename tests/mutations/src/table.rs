@@ -16,15 +16,6 @@ struct Row {
     fingerprint: String,
 }
 
-/// What a run of a patch has shown.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Seen {
-    /// A test went red, or did not end in its time.
-    Red,
-    /// No test noticed the patch, or the patch was wrong.
-    Survived,
-}
-
 const SURVIVED: &str = "SURVIVED";
 const UNSTEADY: &str = "UNSTEADY: ";
 const FAULT: &str = "FAULT: ";
@@ -56,14 +47,6 @@ impl Table {
     pub fn has(&self, patch: &Patch) -> bool {
         let row = self.0.get(&patch.name).filter(|row| row.fingerprint == patch.fingerprint);
         row.is_some_and(|row| !row.result.starts_with(UNSTEADY))
-    }
-
-    /// Returns the result of this patch as it is now; `None` if the patch was not run since.
-    #[must_use]
-    pub fn seen(&self, patch: &Patch) -> Option<Seen> {
-        let row = self.0.get(&patch.name).filter(|_| self.has(patch))?;
-        let is_red = row.result != SURVIVED && !row.result.starts_with(FAULT);
-        Some(if is_red { Seen::Red } else { Seen::Survived })
     }
 
     /// Enters a result.
@@ -122,21 +105,10 @@ mod tests {
     }
 
     #[test]
-    fn only_a_test_that_failed_is_red() {
-        let mut table = Table::default();
-        table.enter(&patch("a", ""), &Outcome::Red(vec!["x".to_owned()]), 1);
-        table.enter(&patch("b", ""), &Outcome::Survived, 1);
-        table.enter(&patch("c", ""), &Outcome::Fault("no such thing".to_owned()), 1);
-        let seen = ["a", "b", "c", "d"].map(|name| table.seen(&patch(name, "")));
-        assert_eq!(seen, [Some(Seen::Red), Some(Seen::Survived), Some(Seen::Survived), None]);
-        assert_eq!(table.seen(&patch("a", "more")), None);
-    }
-
-    #[test]
     fn a_result_that_proves_nothing_is_none() {
         let mut table = Table::default();
         table.enter(&patch("a", ""), &Outcome::Unsteady(vec!["x".to_owned()]), 1);
-        assert!(!table.has(&patch("a", "")) && table.seen(&patch("a", "")).is_none());
+        assert!(!table.has(&patch("a", "")));
     }
 
     #[test]

@@ -1,8 +1,10 @@
 //! The patches, and tests/promises.md, fit the sources as they are.
+//!
+//! Almost any change to the core moves some patch, so only `./test.sh long patches` checks the patches.
 
 use std::fs;
 
-use mutations::{evidence, patch, promises, root, tree};
+use mutations::{patch, promises, root, tree, variants};
 
 #[track_caller]
 fn none(faults: &[String]) {
@@ -14,6 +16,7 @@ fn page() -> String {
 }
 
 #[test]
+#[ignore = "run by `./test.sh long patches`"]
 fn every_patch_names_a_promise_and_a_test() {
     let promises = promises::all(&page());
     let patches = patch::read_all(&root()).unwrap_or_else(|faults| panic!("{}", faults.join("\n")));
@@ -26,6 +29,7 @@ fn every_patch_names_a_promise_and_a_test() {
 }
 
 #[test]
+#[ignore = "run by `./test.sh long patches`"]
 fn every_patch_applies() {
     let root = root();
     if tree::tracked(&root).is_none() {
@@ -41,14 +45,15 @@ fn every_patch_applies() {
 }
 
 #[test]
+#[ignore = "run by `./test.sh long patches`"]
 fn every_patch_that_the_simulation_has_to_notice_applies() {
     let root = root();
     if tree::tracked(&root).is_none() {
         println!("skipped: the sources are not a git checkout");
         return;
     }
-    let names = evidence::broken(&fs::read_to_string(root.join("tests/faults/broken.md")).unwrap());
-    let fault = |(name, _): &(String, String)| match evidence::patch_of(&root, name) {
+    let names = variants::names(&root).unwrap();
+    let fault = |name: &String| match variants::patch_of(&root, name) {
         Some(patch) => tree::check(&root, &patch).err().map(|fault| format!("{name}.patch: {fault}")),
         None => Some(format!("tests/faults/broken.md: no patch `{name}`")),
     };
