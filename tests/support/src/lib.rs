@@ -4,6 +4,7 @@
 //! The crate does not depend on distlock: a change of distlock does not rebuild it.
 
 mod cluster_faults;
+mod delaying_proxy;
 mod example;
 mod gate;
 pub mod judge;
@@ -15,6 +16,7 @@ mod sentinels;
 mod wait;
 
 pub use cluster_faults::Role;
+pub use delaying_proxy::{DelayingProxy, Delays};
 pub use example::example;
 pub use gate::Gate;
 pub use proxy::Proxy;
