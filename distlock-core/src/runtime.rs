@@ -96,6 +96,23 @@ impl<T: Clone + Send + 'static> PerRuntime<T> {
     }
 }
 
+/// Runs a future in a separate task of the current runtime, and waits for its output.
+///
+/// This is for work that other callers wait for too, such as opening a connection. The work continues if this caller
+/// is cancelled or is no longer polled.
+#[cfg(feature = "redis")]
+pub(crate) async fn detached<T: Send + 'static>(
+    work: impl Future<Output = Result<T, StoreError>> + Send + 'static,
+) -> Result<T, StoreError> {
+    // Without a runtime, the work itself fails with a message that says so.
+    let Ok(runtime) = Handle::try_current() else { return work.await };
+    match seam::spawn(&runtime, work).await {
+        Ok(output) => output,
+        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+        Err(_) => Err(StoreError::new(StoreErrorKind::Unreachable, "the tokio runtime is shutting down")),
+    }
+}
+
 /// The runtime of renewals, and of callers whose manager has none, with the process that started it. The
 /// child of a fork does not have its thread.
 static OWN_RUNTIME: Mutex<Option<(u32, Handle)>> = Mutex::new(None);

@@ -23,6 +23,7 @@ use crate::{
     error::{StoreError, StoreErrorKind},
     events::Outage,
     key::Key,
+    runtime::detached,
     store::{
         StoreFuture,
         notes::Notes,
@@ -106,8 +107,13 @@ impl Inner {
     ///
     /// # Errors
     /// Only errors that say that nothing was sent.
-    pub(super) fn connection(&self) -> impl Future<Output = Result<Arc<Connection>>> {
-        self.connections.get(&self.gate)
+    pub(super) async fn connection(self: &Arc<Self>) -> Result<Arc<Connection>> {
+        if let Some(open) = self.connections.already_open(&self.gate) {
+            return Ok(open);
+        }
+        let store = Arc::clone(self);
+        // Boxed, so that an operation on an open connection does not carry the size of this future.
+        pinned(|| detached(async move { store.connections.get(&store.gate).await })).await
     }
 
     pub(super) fn is_quorum_node(&self) -> bool {

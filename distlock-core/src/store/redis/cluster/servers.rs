@@ -29,7 +29,7 @@ use super::{
 };
 use crate::{
     error::StoreError,
-    runtime::PerRuntime,
+    runtime::{PerRuntime, detached},
     seam,
     store::{
         notes::Notes,
@@ -185,6 +185,13 @@ impl Servers {
             Ok(())
         });
         asked.await.unwrap_or_else(|_| Err(StoreError::timed_out().before_sending()))
+    }
+
+    /// Runs [`refresh`](Self::refresh) for a lock operation, whose future may be dropped or left unpolled while other
+    /// operations wait for the same refresh.
+    pub(super) async fn refresh_detached(self: &Arc<Self>, suspect: Option<Node>) -> Result<(), StoreError> {
+        let servers = Arc::clone(self);
+        Box::pin(detached(async move { servers.refresh(suspect.as_ref()).await })).await
     }
 
     /// The servers that may tell the map: in random order the known ones, then those that the caller named.

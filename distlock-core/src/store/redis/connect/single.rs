@@ -36,19 +36,18 @@ pub(crate) enum Connections {
 }
 
 impl Connections {
-    /// The current runtime's connection, which has passed the gate.
-    ///
-    /// What makes and checks one is boxed: callers that find it made do not carry the size of that future.
+    /// Returns the current runtime's connection if it is open and has passed the gate.
+    pub(in super::super) fn already_open(&self, gate: &Gate) -> Option<Arc<Connection>> {
+        match self {
+            Self::Own(own) => own.connections.current()?.get().cloned(),
+            Self::Callers(connection) => gate.is_open().then(|| Arc::clone(connection)),
+        }
+    }
+
+    /// Returns the current runtime's connection, after opening and checking it if necessary.
     pub(in super::super) async fn get(&self, gate: &Gate) -> Result<Arc<Connection>, StoreError> {
         match self {
-            Self::Own(own) => {
-                let cell = own.connections.get_or_make(|| Ok(Arc::default()))?;
-                if let Some(made) = cell.get() {
-                    Ok(Arc::clone(made))
-                } else {
-                    Box::pin(own.make(cell, gate)).await
-                }
-            }
+            Self::Own(own) => own.make(own.connections.get_or_make(|| Ok(Arc::default()))?, gate).await,
             Self::Callers(connection) => {
                 if !gate.is_open() {
                     // After a break, the connection may have come back.
