@@ -84,7 +84,6 @@ impl<T: Clone + Send + 'static> PerRuntime<T> {
     }
 
     /// The current runtime's value, if it has one.
-    #[cfg(feature = "redis")]
     pub(crate) fn current(&self) -> Option<T> {
         let runtime = RuntimeId::current().ok()?;
         self.values.lock().iter().find(|slot| slot.runtime == runtime).map(|slot| slot.value.clone())

@@ -1,8 +1,10 @@
 //! One of a quorum's nodes: its store, whether it answers, and the order of what is sent to it.
 
 use std::{
-    pin::pin,
-    sync::{Arc, Weak},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -30,11 +32,6 @@ pub(super) const PROBE_KEY: &str = "distlock-probe";
 /// that a node that hangs costs a bounded amount of memory however long its response timeout is.
 const MOST_UNANSWERED: usize = 16_384;
 
-/// How often a probe shows that its runtime runs.
-const PROBE_BEAT: Duration = Duration::from_millis(500);
-/// After this long without such a sign, the next call of any runtime starts another probe.
-const PROBE_SILENCE: Duration = Duration::from_secs(2);
-
 /// How long commands wait for the answer to a late one of another runtime, which may stand still.
 const PATIENCE_WITH_OTHER_RUNTIMES: Duration = Duration::from_millis(100);
 
@@ -55,8 +52,11 @@ pub(super) struct Node {
     unanswered: Arc<PerRuntime<Unanswered>>,
     /// The latest command for each key that a call has left to the background.
     late: Mutex<Swept<Key, Late>>,
-    /// The latest outage.
-    outage: Mutex<Option<Outage>>,
+    /// Each runtime's latest outage. A runtime that cannot open a connection to the node must not stop another
+    /// runtime whose connection works.
+    outages: Arc<PerRuntime<Arc<Mutex<Option<Outage>>>>>,
+    /// Whether an outage has been logged, so that it is logged once for all runtimes.
+    is_reported_down: AtomicBool,
 }
 
 /// A command whose answer a background task waits for.
@@ -78,28 +78,31 @@ impl Late {
 struct Outage {
     error: StoreError,
     probe: JoinHandle<()>,
-    /// When the probe last showed that its runtime runs.
-    probe_seen: Instant,
 }
 
 impl Node {
     pub(super) fn new(name: String, store: Box<dyn Store>) -> Self {
-        Self { name, store, unanswered: Arc::default(), late: Mutex::default(), outage: Mutex::default() }
+        Self {
+            name,
+            store,
+            unanswered: Arc::default(),
+            late: Mutex::default(),
+            outages: Arc::default(),
+            is_reported_down: AtomicBool::new(false),
+        }
     }
 
     /// An error if the node is down: commands skip it until it has answered a probe, so that only the calls
     /// that discover an outage pay a timeout.
-    pub(super) fn check(self: &Arc<Self>) -> Result<(), StoreError> {
-        let mut outage = self.outage.lock();
-        let Some(outage) = outage.as_mut().filter(|outage| !outage.probe.is_finished()) else {
-            return Ok(());
-        };
-        if outage.probe_seen.elapsed() > PROBE_SILENCE {
-            outage.probe.abort();
-            (outage.probe, outage.probe_seen) = (self.start_probe(), Instant::now());
+    pub(super) fn check(&self) -> Result<(), StoreError> {
+        let Some(outage) = self.outages.current() else { return Ok(()) };
+        match &*outage.lock() {
+            Some(outage) if !outage.probe.is_finished() => {
+                Err(StoreError::new(StoreErrorKind::Unavailable, "it did not answer")
+                    .with_source(outage.error.clone()))
+            }
+            _ => Ok(()),
         }
-        Err(StoreError::new(StoreErrorKind::Unavailable, "it did not answer")
-            .with_source(outage.error.clone()))
     }
 
     /// Lets a command be sent, which keeps the count until it is answered.
@@ -116,17 +119,19 @@ impl Node {
 
     /// Marks the node as down if the error means that it does not answer.
     pub(super) fn note_error(self: &Arc<Self>, error: &StoreError) {
-        let mut outage = self.outage.lock();
-        if means_down(error) && outage.as_ref().is_none_or(|outage| outage.probe.is_finished()) {
-            let (probe, probe_seen) = (self.start_probe(), Instant::now());
-            *outage = Some(Outage { error: error.clone(), probe, probe_seen });
-            drop(outage);
+        if !means_down(error) {
+            return;
+        }
+        let Ok(outage) = self.outages.get_or_make(|| Ok(Arc::default())) else { return };
+        let mut outage = outage.lock();
+        if outage.as_ref().is_some_and(|outage| !outage.probe.is_finished()) {
+            return;
+        }
+        *outage = Some(Outage { error: error.clone(), probe: seam::spawn_here(probe(Arc::downgrade(self))) });
+        drop(outage);
+        if !self.is_reported_down.swap(true, Ordering::Relaxed) {
             events::node_down(&self.name, error);
         }
-    }
-
-    fn start_probe(self: &Arc<Self>) -> JoinHandle<()> {
-        seam::spawn_here(probe(Arc::downgrade(self)))
     }
 
     /// Sends a command for a key behind this process's earlier ones.
@@ -169,26 +174,20 @@ fn means_down(error: &StoreError) -> bool {
     matches!(error.kind(), Unreachable | Disconnected | TimedOut)
 }
 
-/// Asks a node that is down until it answers, and shows all the while that this runtime runs.
+/// Queries a node that is down until it responds.
 async fn probe(node: Weak<Node>) {
-    let mut answer = pin!(async {
-        let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
-        loop {
-            sleep(backoff.next_delay()).await;
-            let inspect = node.upgrade().map(|node| node.store.inspect(&Key::stored("", PROBE_KEY)));
-            let Some(inspect) = inspect else { return };
-            if !inspect.await.is_err_and(|error| means_down(&error)) {
-                return;
-            }
-        }
-    });
-    while timeout(PROBE_BEAT, answer.as_mut()).await.is_err() {
-        let Some(node) = node.upgrade() else { return };
-        if let Some(outage) = &mut *node.outage.lock() {
-            outage.probe_seen = Instant::now();
+    let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
+    loop {
+        sleep(backoff.next_delay()).await;
+        let inspect = node.upgrade().map(|node| node.store.inspect(&Key::stored("", PROBE_KEY)));
+        let Some(inspect) = inspect else { return };
+        if !inspect.await.is_err_and(|error| means_down(&error)) {
+            break;
         }
     }
-    if let Some(node) = node.upgrade() {
+    if let Some(node) = node.upgrade()
+        && node.is_reported_down.swap(false, Ordering::Relaxed)
+    {
         events::node_up(&node.name);
     }
 }
