@@ -17,6 +17,7 @@ mod leading;
 mod loss;
 mod mutual_exclusion;
 mod nesting;
+mod no_new_connection;
 mod once;
 mod renewal;
 mod several_keys;

@@ -176,6 +176,8 @@ async fn under(guard: &LockGuard, options: &RunOptions, signals: &mut Signals) -
             // It was stopped before the end of the lease.
             Err(_) => LostReason::Expired,
         };
+        let cause = guard.renewal_error().filter(|_| reason == LostReason::Expired);
+        let cause = cause.map(|error| format!("; the last renewal failed: {error}")).unwrap_or_default();
         let key = options.key.escape_debug();
         let outcome = if goes_on {
             "a process of the command goes on, because it belongs to another user and cannot be stopped; in place of \
@@ -185,7 +187,7 @@ async fn under(guard: &LockGuard, options: &RunOptions, signals: &mut Signals) -
             let status = ended.map(|ended| format!(" ({ended})")).unwrap_or_default();
             format!("the command was stopped{status}")
         };
-        return Err(Failure::new(LOST, format!("lock on `{key}` was lost: {reason}; {outcome}")));
+        return Err(Failure::new(LOST, format!("lock on `{key}` was lost: {reason}{cause}; {outcome}")));
     }
     match ended {
         Some(ended) => Ok(child::status(ended)),

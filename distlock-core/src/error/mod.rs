@@ -110,6 +110,8 @@ pub enum LockError {
         key: String,
         /// How the lease ended.
         reason: LostReason,
+        /// Why the last renewal failed, if the lease [expired](LostReason::Expired) because renewals failed.
+        cause: Option<Box<StoreError>>,
     },
 
     /// The store did not answer, refused, or gave an answer that makes no sense. Whether the key was free is
@@ -260,7 +262,10 @@ impl fmt::Display for LockError {
                 }
                 write!(f, ", waited {}", rounded(*waited))
             }
-            Self::Lost { reason, .. } => write!(f, "lock on {key} was lost: {reason}"),
+            Self::Lost { reason, cause, .. } => {
+                write!(f, "lock on {key} was lost: {reason}")?;
+                cause.as_ref().map_or(Ok(()), |cause| write!(f, "; the last renewal failed: {cause}"))
+            }
             Self::AlreadyDone { holder, reason, .. } => {
                 write!(f, "the work of {key} is done")?;
                 if let Some(label) = &holder.label {
@@ -301,6 +306,7 @@ impl StdError for LockError {
     fn source(&self) -> Option<&(dyn StdError + 'static)> {
         match self {
             Self::Store { source, .. } => source.source(),
+            Self::Lost { cause, .. } => cause.as_ref()?.source(),
             _ => None,
         }
     }
@@ -325,7 +331,7 @@ impl fmt::Debug for LockError {
         }
         show! {
             Busy { key, waited, remaining, holder }
-            Lost { key, reason }
+            Lost { key, reason, cause }
             AlreadyDone { key, holder, reason }
             KeyReused { key }
             Store { key, source }

@@ -262,7 +262,7 @@ pub(crate) fn released(key: &Key, HoldSpan(span): &HoldSpan, hold: &Hold) {
 }
 
 #[cold]
-pub(crate) fn lost(key: &Key, HoldSpan(span): &HoldSpan, reason: LostReason) {
+pub(crate) fn lost(key: &Key, HoldSpan(span): &HoldSpan, reason: LostReason, cause: Option<&StoreError>) {
     let label = match reason {
         LostReason::Expired => "expired",
         LostReason::NotOwner => "not_owner",
@@ -270,7 +270,7 @@ pub(crate) fn lost(key: &Key, HoldSpan(span): &HoldSpan, reason: LostReason) {
         LostReason::Shutdown => "shutdown",
     };
     count("distlock_lost_total", key.template(), Some(("reason", label)));
-    span.in_scope(|| event!(warn, of: key, %reason, "lock lost"));
+    span.in_scope(|| event!(warn, of: key, %reason, error = cause.map(field::debug), "lock lost"));
 }
 
 /// This process has broken the lock of the owner with this label.

@@ -264,6 +264,14 @@ impl LockGuard {
         worst
     }
 
+    /// Returns why the latest background renewal failed, or `None` if it succeeded.
+    ///
+    /// Use it to explain a [`LostReason::Expired`] from [`lost`](Self::lost). [`LockError::Lost`] already includes
+    /// this error.
+    pub fn renewal_error(&self) -> Option<StoreError> {
+        self.leases().find_map(Lease::renewal_error).map(|error| *error)
+    }
+
     /// Waits until the lease is lost, and returns the reason: at once if the lease is lost already, and never
     /// while the lease is renewed.
     ///

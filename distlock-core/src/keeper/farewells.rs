@@ -246,7 +246,7 @@ impl KeeperState {
         {
             self.wait_queues.notify_released(key);
             if !was_owner && !command.was_resent() && !lease.is_released() {
-                events::lost(key, &lease.span, LostReason::NotOwner);
+                events::lost(key, &lease.span, LostReason::NotOwner, None);
             }
         }
         *sent = None;

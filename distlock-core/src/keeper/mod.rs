@@ -73,6 +73,7 @@ pub(crate) struct KeeperState {
     process: u32,
     schedule: Mutex<renewals::Schedule>,
     wake_renewer: Notify,
+    wake_fallback: Notify,
     owed: Mutex<farewells::Owed>,
     wake_releaser: Notify,
     ended: Mutex<overdue::Ended>,
@@ -125,6 +126,7 @@ impl Keeper {
             process: seam::process_id(),
             schedule: Mutex::default(),
             wake_renewer: Notify::new(),
+            wake_fallback: Notify::new(),
             owed: Mutex::default(),
             wake_releaser: Notify::new(),
             ended: Mutex::default(),
@@ -141,6 +143,7 @@ impl Keeper {
         let own = || shared.store.works_on_any_runtime().then(own_runtime)?.ok();
         seam::spawn_on_own_thread(&runtime, own, Arc::clone(&state).renew_all());
         if let Some(wake) = watcher {
+            seam::spawn(&runtime, Arc::clone(&state).renew_overdue());
             seam::spawn_on_own_thread(
                 &runtime,
                 own,
@@ -194,6 +197,7 @@ impl Drop for LastHandle {
     fn drop(&mut self) {
         self.0.is_closing.store(true, Ordering::Release);
         self.0.wake_renewer.notify_one();
+        self.0.wake_fallback.notify_one();
         self.0.wake_releaser.notify_one();
     }
 }
@@ -223,6 +227,7 @@ impl KeeperState {
     fn close(&self) {
         self.is_gone.store(true, Ordering::Release);
         self.wake_renewer.notify_one();
+        self.wake_fallback.notify_one();
         self.lose_all();
         while let Some(unfinished) = self.next_unfinished() {
             drop(unfinished);

@@ -1,4 +1,8 @@
 //! The schedule of a keeper's leases, and the task that renews them or finds them lost.
+//!
+//! The task runs on the library's thread, so that a blocked runtime loses no lock. That thread needs a separate
+//! connection, which a full server or a changed password can deny it. When a renewal fails there, a fallback task on
+//! the callers' runtime renews the overdue leases over the connection that acquired them.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -7,8 +11,11 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
-use tokio::time::{Instant, timeout};
+use futures_util::{
+    FutureExt, StreamExt,
+    stream::{self, FuturesUnordered},
+};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{KeeperState, woken};
 use crate::{
@@ -27,6 +34,9 @@ const RENEWALS_AT_ONCE: usize = 512;
 /// By how much of the interval chance may bring a lease's first renewal forward. A lease that is held for
 /// less than the rest of the interval is never renewed.
 const LARGEST_PART_EARLY: f64 = 0.75;
+
+/// The shortest time between two passes of the fallback task. Each pass reads the whole schedule.
+const FALLBACK_PAUSE: Duration = Duration::from_millis(10);
 
 impl KeeperState {
     /// Renews a lease that was asked for at `sent`, or loses it, until it is [untracked](Self::untrack).
@@ -68,11 +78,11 @@ impl KeeperState {
         loop {
             let wakes_at = self.take_due(&mut due);
             while in_flight.len() < RENEWALS_AT_ONCE
-                && let Some(lease) = due.pop_front()
+                && let Some((lease, alarm)) = due.pop_front()
             {
-                // A lease without an alarm was released or lost while it was queued here.
-                if lease.has_alarm() {
-                    in_flight.push(self.renew(lease));
+                // Otherwise the lease was released, lost or renewed while it was queued here.
+                if lease.alarm() == alarm {
+                    in_flight.push(self.renew_or_retry(lease));
                 }
             }
             if in_flight.is_empty() && self.is_over() {
@@ -88,9 +98,33 @@ impl KeeperState {
         }
     }
 
+    /// The fallback task, on the callers' runtime. It renews overdue leases whenever a renewal has failed.
+    pub(super) async fn renew_overdue(self: Arc<Self>) {
+        loop {
+            self.wake_fallback.notified().await;
+            if self.is_over() {
+                return;
+            }
+            let now = Instant::now();
+            let mut overdue: Vec<_> = self.schedule.lock().alarms.values().cloned().collect();
+            overdue.retain(|lease| lease.is_renewal_overdue(now));
+            let renew = |lease: Arc<Lease>| {
+                let keeper = &self;
+                async move {
+                    if lease.has_alarm() {
+                        // If this fails too, the renewal task's retry is already scheduled.
+                        keeper.renew(&lease).await;
+                    }
+                }
+            };
+            stream::iter(overdue).for_each_concurrent(RENEWALS_AT_ONCE, renew).boxed().await;
+            sleep(FALLBACK_PAUSE).await;
+        }
+    }
+
     /// Queues each lease whose alarm is due for renewal, or loses it if its time is over. Returns when the task is
     /// to wake next.
-    fn take_due(&self, due: &mut VecDeque<Arc<Lease>>) -> Option<Instant> {
+    fn take_due(&self, due: &mut VecDeque<(Arc<Lease>, Option<Alarm>)>) -> Option<Instant> {
         let (now, mut over) = (Moment::now(), Vec::new());
         let mut schedule = self.schedule.lock();
         while let Some(lease) = schedule.pop_due(now.at) {
@@ -101,7 +135,8 @@ impl KeeperState {
             // Until the renewal is answered, only the lease's deadline is left to watch for.
             schedule.set_alarm(&lease, lease.deadline());
             if lease.is_to_be_renewed() {
-                due.push_back(lease);
+                let alarm = lease.alarm();
+                due.push_back((lease, alarm));
             }
         }
         let wakes_at = schedule.next_wake_up(now.at);
@@ -113,35 +148,47 @@ impl KeeperState {
         wakes_at
     }
 
-    /// Sends one renewal, and sets the alarm for the next.
-    async fn renew(&self, lease: Arc<Lease>) {
+    /// Sends one renewal. If it fails, schedules a retry and wakes the fallback task.
+    async fn renew_or_retry(&self, lease: Arc<Lease>) {
+        if !self.renew(&lease).await {
+            self.reschedule(&lease, lease.deadline().min(Instant::now() + retry_delay(lease.options.ttl)));
+            self.wake_fallback.notify_one();
+        }
+    }
+
+    /// Sends one renewal, and schedules the next one or loses the lease. Returns false if the renewal failed.
+    async fn renew(&self, lease: &Arc<Lease>) -> bool {
         let (ttl, sent) = (lease.options.ttl, Instant::now());
-        let renewal = AssertUnwindSafe(self.shared.renew(&lease)).catch_unwind();
-        // A hung answer must leave time for another try.
-        let answer = match timeout(ttl / RENEWALS_PER_TTL, renewal).await {
-            Ok(Ok(answer)) => answer,
+        let renewal = AssertUnwindSafe(self.shared.renew(lease)).catch_unwind();
+        // A hung reply must leave time for a retry.
+        let reply = match timeout(ttl / RENEWALS_PER_TTL, renewal).await {
+            Ok(Ok(reply)) => reply,
             // A panic costs this lease at most.
             Ok(Err(_panic)) => Err(StoreError::panicked()),
             Err(_elapsed) => Err(StoreError::timed_out()),
         };
-        let at = match answer {
-            Ok(true) => lease.next_alarm(sent, 1.0),
+        match reply {
+            Ok(true) => self.reschedule(lease, lease.next_alarm(sent, 1.0)),
             Ok(false) => {
-                if self.untrack(&lease) {
+                if self.untrack(lease) {
                     lease.lose(LostReason::NotOwner);
                     lease.close();
                 }
-                return;
             }
             Err(error) => {
                 events::renewal_failed(&lease.key, &lease.span, &error);
-                lease.deadline().min(Instant::now() + retry_delay(ttl))
+                lease.record_renewal_error(error);
+                return false;
             }
-        };
+        }
+        true
+    }
+
+    fn reschedule(&self, lease: &Arc<Lease>, at: Instant) {
         let mut schedule = self.schedule.lock();
         // A lease that was untracked meanwhile was released, and must not come back.
-        if lease.has_alarm() {
-            schedule.set_alarm(&lease, at);
+        if lease.has_alarm() && schedule.set_alarm(lease, at) {
+            self.wake_renewer.notify_one();
         }
     }
 }

@@ -19,7 +19,7 @@ use tokio::{sync::Notify, time::Instant};
 
 use crate::{
     clock::Moment,
-    error::{LockError, LostReason},
+    error::{LockError, LostReason, StoreError},
     events::{self, Hold, HoldSpan},
     key::Key,
     limits::{KEEP_FENCE_EVERY, RENEWALS_PER_TTL},
@@ -81,6 +81,8 @@ struct State {
     fence_kept: Instant,
     /// Its margin is that of the renewals so far.
     health: LeaseHealth,
+    /// Why the latest renewal failed. A confirmed renewal clears it.
+    renewal_error: Option<Box<StoreError>>,
     lost: Option<LostReason>,
     /// The loss was reported, or the guard has ended.
     is_loss_reported: bool,
@@ -133,6 +135,7 @@ impl Lease {
                 valid_until: grant.since.at + validity(grant.lasts),
                 fence_kept: now.at,
                 health: LeaseHealth { margin: Duration::MAX, longest_pause: Duration::ZERO, drift },
+                renewal_error: None,
                 lost: None,
                 is_loss_reported: false,
                 #[cfg(feature = "testing")]
@@ -169,7 +172,8 @@ impl Lease {
 
     /// As [`check`](Self::check), before a poll of the body. A planned loss comes after its first poll.
     pub(crate) fn check_before_poll(&self, now: Moment) -> Result<(), LockError> {
-        self.status_of(&mut self.state.lock(), now).map_err(|reason| self.lost_error(reason))
+        let status = self.status_of(&mut self.state.lock(), now);
+        status.map_err(|reason| self.lost_error(reason))
     }
 
     /// As [`check`](Self::check), after a poll of the body that has begun at `began`.
@@ -180,7 +184,12 @@ impl Lease {
     }
 
     pub(crate) fn lost_error(&self, reason: LostReason) -> LockError {
-        LockError::Lost { key: self.key.name().to_owned(), reason }
+        LockError::Lost { key: self.key.name().to_owned(), reason, cause: self.cause_of(reason) }
+    }
+
+    /// Returns the store error behind a loss. Only an expiry has one.
+    fn cause_of(&self, reason: LostReason) -> Option<Box<StoreError>> {
+        self.renewal_error().filter(|_| reason == LostReason::Expired)
     }
 
     /// For how long the lease is valid if nothing happens; zero if it is lost.
@@ -227,6 +236,7 @@ impl Lease {
         if self.status_of(&mut state, now).is_ok() && sent.at >= state.sent.at {
             state.health.margin = state.health.margin.min(state.left(now));
             (state.sent, state.lasts, state.valid_until) = (sent, ttl, sent.at + validity(ttl));
+            state.renewal_error = None;
         }
     }
 
@@ -264,9 +274,29 @@ impl Lease {
         })
     }
 
+    /// Whether a whole renewal interval has passed without a confirmed renewal.
+    pub(crate) fn is_renewal_overdue(&self, now: Instant) -> bool {
+        let State { sent, lasts, .. } = *self.state.lock();
+        now >= sent.at + lasts / RENEWALS_PER_TTL && self.is_to_be_renewed()
+    }
+
+    pub(crate) fn record_renewal_error(&self, error: StoreError) {
+        self.state.lock().renewal_error = Some(Box::new(error));
+    }
+
+    /// Returns why the latest renewal failed, if it did.
+    pub(crate) fn renewal_error(&self) -> Option<Box<StoreError>> {
+        self.state.lock().renewal_error.clone()
+    }
+
+    /// Returns the lease's place in a keeper's schedule, if it has one.
+    pub(crate) fn alarm(&self) -> Option<Alarm> {
+        self.state.lock().alarm
+    }
+
     /// Whether a keeper has the lease in its schedule.
     pub(crate) fn has_alarm(&self) -> bool {
-        self.state.lock().alarm.is_some()
+        self.alarm().is_some()
     }
 
     /// Puts the place in the keeper's schedule down, and gives back the one before.
@@ -345,7 +375,7 @@ impl Lease {
         if let Some(reason) = lost
             && !is_reported
         {
-            events::lost(&self.key, &self.span, reason);
+            events::lost(&self.key, &self.span, reason, self.cause_of(reason).as_deref());
         }
         lost.is_some()
     }

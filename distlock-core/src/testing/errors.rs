@@ -56,7 +56,7 @@ pub fn key_reused(key: impl Into<String>) -> LockError {
 
 /// Makes a [`LockError::Lost`].
 pub fn lost(key: impl Into<String>, reason: LostReason) -> LockError {
-    LockError::Lost { key: key.into(), reason }
+    LockError::Lost { key: key.into(), reason, cause: None }
 }
 
 /// Makes the error of a call whose store has failed: [`LockError::Store`], or [`LockError::Config`] for the kind

@@ -218,7 +218,7 @@ pub(super) mod tests {
         [
             (busy(Some(Duration::from_millis(2_001))), 409, Some(3)),
             (busy(None), 409, Some(1)),
-            (LockError::Lost { key: key.clone(), reason: LostReason::Expired }, 500, None),
+            (LockError::Lost { key: key.clone(), reason: LostReason::Expired, cause: None }, 500, None),
             (store(StoreErrorKind::Unreachable), 503, Some(1)),
             (store(StoreErrorKind::Refused), 503, Some(5)),
             (done(), 409, None),
