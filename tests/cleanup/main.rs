@@ -18,6 +18,7 @@ mod dropped_futures;
 mod endings;
 mod faulty_store;
 mod faulty_stores;
+mod idle_runtimes;
 mod late_grants;
 mod managers;
 mod panics;

@@ -82,7 +82,7 @@ impl LockGuard {
             // not ask.
             tokio::task::yield_now().await;
         }
-        let answer = poll_fn(|cx| leaving.poll(cx)).await;
+        let answer = poll_fn(|cx| leaving.poll(cx, Release::Confirmed)).await;
         leaving.outcome = if answer.is_ok() { "released" } else { "release failed" };
         let was_owner = answer.map_err(|error| self.store_failed(error))?;
         status.map_err(|reason| lease.lost_error(reason))?;
@@ -129,7 +129,7 @@ impl LockGuard {
     fn release_in_background(&self, now: Moment) {
         let mut leaving = Leaving::new(self, now);
         if leaving.life.has_key()
-            && let Some(Ok(false)) = poll_once(|cx| leaving.poll(cx))
+            && let Some(Ok(false)) = poll_once(|cx| leaving.poll(cx, Release::Background))
         {
             self.lease.lose(LostReason::NotOwner);
         }
@@ -205,7 +205,7 @@ impl<'a> Leaving<'a> {
     }
 
     /// Sends the release, and polls for whether the key was the owner's.
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, StoreError>> {
+    fn poll(&mut self, cx: &mut Context<'_>, release: Release) -> Poll<Result<bool, StoreError>> {
         let LockGuard { lease, keeper, .. } = self.guard;
         let send = |queue: Option<Arc<WaitQueue>>| {
             keeper.shared.send_release(
@@ -213,6 +213,7 @@ impl<'a> Leaving<'a> {
                 &lease.owner,
                 lease.keep_until(self.ended),
                 queue.as_deref(),
+                release,
             )
         };
         let command = self.command.get_or_insert_with(|| Resending::new(send(self.queue.take())));

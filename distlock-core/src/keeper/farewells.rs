@@ -17,6 +17,7 @@ use crate::{
     error::{LostReason, StoreError},
     events,
     lease::{Action, Event, Farewell, Sent},
+    options::Release,
     shared::Phase,
     store::{
         Acquired,
@@ -173,16 +174,18 @@ impl KeeperState {
                 sleep_until(at).await;
                 permit = retries.acquire().await.ok();
             }
-            let Farewell { key, owner, ttl, life, keep_until, lease, .. } = &mut *farewell;
+            let Farewell { key, owner, ttl, life, keep_until, lease, abandoned, .. } = &mut *farewell;
             // Other releases may only take an entry out of the store's queue, while a task of this runtime holds the
             // key: that task's release has to name the contender. At the end of a program no waiter takes the key.
             let queue = || if life.has_key() && !self.is_ending() { queues.find(key) } else { None };
-            let sent = send_with_retries(|| shared.send_release(key, owner, *keep_until, queue().as_deref()));
+            let sent = send_with_retries(|| {
+                shared.send_release(key, owner, *keep_until, queue().as_deref(), Release::Confirmed)
+            });
             let answer = timeout(*ttl, sent).await.unwrap_or_else(|_| Err(StoreError::timed_out()));
             let now = Instant::now();
             let Err(error) = answer else {
                 queues.notify_released(key);
-                *lease = None;
+                (*lease, *abandoned) = (None, None);
                 action = life.step(Event::Released, now);
                 continue;
             };
@@ -239,7 +242,13 @@ impl KeeperState {
             if self.is_gone() {
                 return Box::pin(pending());
             }
-            self.shared.send_release(key, owner, *keep_until, self.wait_queues.find(key).as_deref())
+            self.shared.send_release(
+                key,
+                owner,
+                *keep_until,
+                self.wait_queues.find(key).as_deref(),
+                Release::Confirmed,
+            )
         }));
         if let Ok(was_owner) = answer
             && let Some(lease) = lease.take()
@@ -257,13 +266,17 @@ impl KeeperState {
         self.shared.has_reached(Phase::ShutDown)
     }
 
-    /// Leaves a farewell to another runtime, or its key to the ttl, because this runtime has ended.
+    /// Leaves a farewell to another runtime, because this runtime has ended.
+    ///
+    /// If there is no other runtime, the process is probably exiting, so the failure is reported now. The library's
+    /// thread still releases the owner if it gets the time.
     pub(super) fn leave_to_another(&self, mut farewell: Farewell) {
         // The answer to what was sent never comes.
         farewell.life.lost_question |= matches!(farewell.sent.take(), Some(Sent::Question(_)));
         let others = self.keepers.upgrade().unwrap_or_default().all();
         if let Some(left) = others.iter().try_fold(farewell, |farewell, keeper| keeper.accept(farewell)) {
             self.give_up(&left, &"the runtime was shut down");
+            self.release_on_own_thread(left.to_abandoned());
         }
     }
 

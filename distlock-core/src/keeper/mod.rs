@@ -19,8 +19,8 @@
 //! - A lease is in the schedule as long as a guard has it. A renewal in flight leaves its deadline there. A
 //!   guard that ends takes the alarm out, and a renewal that is answered later does not put it back.
 //! - When its runtime ends, the task of farewells is dropped. It then loses all leases, and leaves its farewells
-//!   to the keeper of another runtime. Later ones go there, too. Without another runtime they are
-//!   counted.
+//!   to the keeper of another runtime. Later ones go there, too. Without another runtime they are counted as
+//!   failed, because the process is probably exiting, and the library's thread tries to release them.
 
 use std::{
     ops::Deref,
@@ -157,11 +157,17 @@ impl Keeper {
     ///
     /// The current runtime's keeper does it, because this keeper's runtime may stand still. A release that was sent
     /// belongs to the runtime that sent it. A question stays with the runtime that it began on. If neither can take
-    /// the farewell, another runtime's keeper does. Without one, it is counted and left to the ttl. The child of a
-    /// fork has copies of its parent's guards, and ends none of their leases.
-    pub(crate) fn see_off(&self, farewell: Farewell) {
+    /// the farewell, another runtime's keeper does, or else the library's thread. The child of a fork has
+    /// copies of its parent's guards, and ends none of their leases.
+    pub(crate) fn see_off(&self, mut farewell: Farewell) {
         if self.is_of_parent() {
             return;
+        }
+        // A lease has been watched since its guard began to release it.
+        if farewell.lease.is_none() {
+            let owner = Arc::new(farewell.to_abandoned());
+            self.watch_abandoned(&owner);
+            farewell.abandoned = Some(owner);
         }
         let is_asking = matches!(farewell.sent, Some(Sent::Question(_)));
         let stays = self.is_of_this_runtime() || is_asking && !self.is_gone();

@@ -1,8 +1,8 @@
-//! Sends a release from this library's thread if its runtime gets no answer to it.
+//! Releases from the library's thread what a stalled runtime cannot release itself.
 //!
-//! A release is sent, and sent again, by its runtime, which may stand still: `block_on` has returned, or a task
-//! blocks its thread. A lease is kept in memory until its release is answered. So a weak pointer to it tells whether
-//! that has happened, and an answer costs no message between threads.
+//! A release is sent and retried by its runtime, which may be stalled: `block_on` has returned, or a task blocks the
+//! thread. A lease or an [`Abandoned`] owner stays in memory until its release is confirmed. So a weak pointer shows
+//! whether the release is still pending, and a confirmation costs no message between threads.
 
 use std::{
     collections::VecDeque,
@@ -14,8 +14,15 @@ use std::{
 use futures_util::{FutureExt, future::join_all};
 use tokio::{sync::mpsc::Receiver, time::sleep};
 
-use super::KeeperState;
-use crate::{clock::Moment, lease::Lease, store::retry::send_with_retries};
+use super::{Keeper, KeeperState};
+use crate::{
+    clock::Moment,
+    lease::{Abandoned, Lease},
+    options::Release,
+    runtime::own_runtime,
+    seam,
+    store::retry::send_with_retries,
+};
 
 /// For how long the oldest release of a runtime may be without an answer. While older ones are answered, the runtime
 /// works its way through them, however many there are.
@@ -24,18 +31,34 @@ const ANSWERED_WITHIN: Duration = Duration::from_secs(1);
 /// How many are sent at a time. Renewals share the connection.
 const AT_ONCE: usize = 64;
 
-/// The leases whose holds have ended, the oldest first.
+/// A release that the library's thread takes over if it is not confirmed in time.
+enum Watched {
+    Lease(Weak<Lease>),
+    /// The owner of a call that timed out or was cancelled. The store may still grant it the key.
+    Owner(Weak<Abandoned>),
+}
+
+impl Watched {
+    fn is_pending(&self) -> bool {
+        match self {
+            Self::Lease(lease) => lease.strong_count() > 0,
+            Self::Owner(owner) => owner.strong_count() > 0,
+        }
+    }
+}
+
+/// A runtime's unconfirmed releases, the oldest first.
 #[derive(Default)]
 pub(super) struct Ended {
-    leases: VecDeque<Weak<Lease>>,
+    releases: VecDeque<Watched>,
     /// How many of them are overdue at the task's next look.
     overdue: usize,
 }
 
 impl Ended {
     fn forget_answered(&mut self) {
-        while self.leases.front().is_some_and(|lease| lease.strong_count() == 0) {
-            self.leases.pop_front();
+        while self.releases.front().is_some_and(|release| !release.is_pending()) {
+            self.releases.pop_front();
             self.overdue = 0;
         }
     }
@@ -43,8 +66,8 @@ impl Ended {
     /// Lets all that have no answer be overdue at the next look, unless the oldest is answered before. Returns whether
     /// there are any.
     fn begin_look(&mut self) -> bool {
-        self.leases.retain(|lease| lease.strong_count() > 0);
-        self.overdue = self.leases.len();
+        self.releases.retain(Watched::is_pending);
+        self.overdue = self.releases.len();
         self.overdue > 0
     }
 }
@@ -52,10 +75,19 @@ impl Ended {
 impl KeeperState {
     /// Watches over the release of a lease. Its owner must not go on holding the key under another lease.
     pub(crate) fn watch_release(&self, lease: &Arc<Lease>) {
+        self.watch(Watched::Lease(Arc::downgrade(lease)));
+    }
+
+    /// Watches over the release of an owner that never had a lease.
+    pub(super) fn watch_abandoned(&self, owner: &Arc<Abandoned>) {
+        self.watch(Watched::Owner(Arc::downgrade(owner)));
+    }
+
+    fn watch(&self, release: Watched) {
         let Some(wake) = self.wake_watcher.as_ref().filter(|_| !self.is_of_parent()) else { return };
         let mut ended = self.ended.lock();
         ended.forget_answered();
-        ended.leases.push_back(Arc::downgrade(lease));
+        ended.releases.push_back(release);
         // It wakes the task once in a look at the most: the channel is full while the task sleeps.
         let _ = wake.try_send(());
     }
@@ -66,8 +98,8 @@ impl KeeperState {
         while has_work || wake.recv().await.is_some() {
             let Some(keeper) = keeper.upgrade() else { return };
             while let Some(overdue) = keeper.take_overdue() {
-                let release = |lease| AssertUnwindSafe(keeper.release_once(lease)).catch_unwind();
-                join_all(overdue.iter().filter_map(Weak::upgrade).map(release)).await;
+                let release = |watched| AssertUnwindSafe(keeper.take_over(watched)).catch_unwind();
+                join_all(overdue.into_iter().map(release)).await;
             }
             has_work = keeper.ended.lock().begin_look();
             drop(keeper);
@@ -75,13 +107,43 @@ impl KeeperState {
         }
     }
 
-    /// The next leases to release. A runtime that goes on meanwhile does the rest.
-    fn take_overdue(&self) -> Option<Vec<Weak<Lease>>> {
+    /// The next overdue releases. A runtime that goes on meanwhile does the rest.
+    fn take_overdue(&self) -> Option<Vec<Watched>> {
         let mut ended = self.ended.lock();
         ended.forget_answered();
         let number = ended.overdue.min(AT_ONCE);
         ended.overdue -= number;
-        (number > 0).then(|| ended.leases.drain(..number).collect())
+        (number > 0).then(|| ended.releases.drain(..number).collect())
+    }
+
+    async fn take_over(&self, watched: Watched) {
+        match watched {
+            Watched::Lease(lease) => {
+                if let Some(lease) = lease.upgrade() {
+                    self.release_once(lease).await;
+                }
+            }
+            Watched::Owner(owner) => {
+                if let Some(owner) = owner.upgrade() {
+                    self.release_on_own_thread(Abandoned::clone(&owner));
+                }
+            }
+        }
+    }
+
+    /// Has the keeper of the library's thread release an owner, because this keeper's runtime is stalled or has
+    /// ended. Does nothing if the store only works in the callers' runtime.
+    pub(super) fn release_on_own_thread(&self, owner: Abandoned) {
+        if self.wake_watcher.is_none() || seam::is_simulated() {
+            return;
+        }
+        let Ok(runtime) = own_runtime() else { return };
+        let (shared, keepers) = (Arc::clone(&self.shared), self.keepers.upgrade().unwrap_or_default());
+        runtime.spawn(async move {
+            if let Ok(keeper) = Keeper::of_this_runtime(&shared, &keepers) {
+                keeper.accept(owner.into_farewell());
+            }
+        });
     }
 
     /// If it fails, the runtime goes on with its own release, and reports what fails.
@@ -89,7 +151,8 @@ impl KeeperState {
         // Before it is sent: the runtime's release may find the key gone.
         lease.released.store(true, Ordering::Release);
         let keep_until = lease.keep_until(Moment::now());
-        let release = || self.shared.send_release(&lease.key, &lease.owner, keep_until, None);
+        let release =
+            || self.shared.send_release(&lease.key, &lease.owner, keep_until, None, Release::Confirmed);
         lease.is_release_answered.store(send_with_retries(release).await.is_ok(), Ordering::Release);
     }
 }

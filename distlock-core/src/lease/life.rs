@@ -172,6 +172,42 @@ pub(crate) struct Farewell {
     pub(crate) keep_until: Option<Instant>,
     /// The lease that it had, until its release is answered.
     pub(crate) lease: Option<Arc<Lease>>,
+    /// Stands in for the lease of an owner that had none, until its release is confirmed. The library's thread
+    /// watches it.
+    pub(crate) abandoned: Option<Arc<Abandoned>>,
+}
+
+/// What another runtime needs to release an owner alongside the runtime that has its [`Farewell`].
+#[derive(Clone)]
+pub(crate) struct Abandoned {
+    key: Key,
+    owner: OwnerToken,
+    ttl: Duration,
+    keep_until: Option<Instant>,
+    /// An acquire request may still reach the store after the release.
+    is_in_doubt: bool,
+}
+
+impl Farewell {
+    pub(crate) fn to_abandoned(&self) -> Abandoned {
+        Abandoned {
+            key: self.key.clone(),
+            owner: self.owner,
+            ttl: self.ttl,
+            keep_until: self.keep_until,
+            is_in_doubt: self.life.lost_question || matches!(self.sent, Some(Sent::Question(_))),
+        }
+    }
+}
+
+impl Abandoned {
+    /// Returns a second farewell for the owner. It counts as a waiter's, so that only the first farewell reports a
+    /// failed release.
+    pub(crate) fn into_farewell(self) -> Farewell {
+        let Self { key, owner, ttl, keep_until, is_in_doubt } = self;
+        let life = Life { stage: Stage::Waits, lost_question: is_in_doubt };
+        Farewell { key, owner, ttl, life, sent: None, keep_until, lease: None, abandoned: None }
+    }
 }
 
 /// A command whose answer its caller does not wait for.
@@ -205,7 +241,16 @@ impl Owner {
             (!command.is_poisoned()).then(|| Sent::Question(command.into_pending()))
         });
         let life = std::mem::replace(&mut self.life, Life::NEW);
-        Farewell { key: key.clone(), owner: self.token, ttl, life, sent, keep_until: None, lease: None }
+        Farewell {
+            key: key.clone(),
+            owner: self.token,
+            ttl,
+            life,
+            sent,
+            keep_until: None,
+            lease: None,
+            abandoned: None,
+        }
     }
 }
 

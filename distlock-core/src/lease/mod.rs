@@ -32,7 +32,7 @@ use crate::{
 
 mod life;
 
-pub(crate) use life::{Action, Event, Farewell, Life, Owner, Question, Sent, Stage};
+pub(crate) use life::{Abandoned, Action, Event, Farewell, Life, Owner, Question, Sent, Stage};
 
 /// How long a lease may be believed in, counted from before it was asked for: the server started its clock
 /// somewhere between the question and the answer.
@@ -336,6 +336,7 @@ impl Lease {
             sent: None,
             keep_until: self.keep_until(now),
             lease: Some(Arc::clone(self)),
+            abandoned: None,
         }
     }
 

@@ -86,6 +86,9 @@ impl LockManager {
     }
 
     /// The number of leases that this manager could not release. They end with their ttl. Each was logged.
+    ///
+    /// A lease that is still held when the last runtime shuts down counts too. If the process keeps running, a
+    /// background thread releases that lease anyway.
     pub fn failed_releases(&self) -> u64 {
         self.shared().failed_releases()
     }

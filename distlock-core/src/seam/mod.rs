@@ -59,8 +59,13 @@ pub(crate) fn spawn_on_own_thread(
     own: impl FnOnce() -> Option<Handle>,
     future: impl Future<Output = ()> + Send + 'static,
 ) {
-    let own = if replaced(|_| ()).is_some() { None } else { own() };
+    let own = if is_simulated() { None } else { own() };
     spawn(own.as_ref().unwrap_or(callers), future);
+}
+
+/// Whether this thread runs a simulation.
+pub(crate) fn is_simulated() -> bool {
+    replaced(|_| ()).is_some()
 }
 
 /// Tells one runtime from another.

@@ -18,6 +18,7 @@ use crate::{
     events,
     key::Key,
     lease::Lease,
+    options::Release,
     store::{Store, StoreFuture, retry::send_with_retries},
     sync::Count,
     token::{Label, OwnerToken},
@@ -97,6 +98,7 @@ impl Shared {
         owner: &OwnerToken,
         keep_until: Option<Instant>,
         queue: Option<&WaitQueue>,
+        release: Release,
     ) -> StoreFuture<bool> {
         let rest = keep_until.map(|until| until.saturating_duration_since(Instant::now()));
         if let Some(rest) = rest.filter(|rest| *rest >= WORTH_KEEPING) {
@@ -104,6 +106,7 @@ impl Shared {
         }
         match queue.and_then(WaitQueue::take_next) {
             Some(next) => self.store.release_and_hand_over(key, owner, next),
+            None if release == Release::Background => self.store.release_in_order(key, owner),
             None => self.store.release(key, owner),
         }
     }

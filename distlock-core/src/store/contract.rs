@@ -196,6 +196,14 @@ pub trait Store: Send + Sync + 'static {
     /// An owner that is queued leaves the wait queue, which counts as released.
     fn release(&self, key: &Key, owner: &OwnerToken) -> StoreFuture<bool>;
 
+    /// Releases like [`release`](Self::release), for a caller that does not wait for the reply.
+    ///
+    /// The release must take effect before any operation that is sent after it. Override this if `release` sometimes
+    /// needs a second round trip. The default calls `release`.
+    fn release_in_order(&self, key: &Key, owner: &OwnerToken) -> StoreFuture<bool> {
+        self.release(key, owner)
+    }
+
     /// Ends the owner's lease, and keeps the key taken for the `rest` of the time that a call has asked for at the
     /// least. Answers as [`release`](Self::release), and true if the key is kept already.
     ///

@@ -112,7 +112,12 @@ macro_rules! operations_on_a_key {
         // again.
         fn release(&self, key: &Key, &owner: &OwnerToken) -> StoreFuture<bool> {
             let left = self.waiters().leaves(&owner);
-            self.run(key, move |link| link.release(owner, left, None))
+            self.run(key, move |link| link.release(owner, left, Releasing::Awaited))
+        }
+
+        fn release_in_order(&self, key: &Key, &owner: &OwnerToken) -> StoreFuture<bool> {
+            let left = self.waiters().leaves(&owner);
+            self.run(key, move |link| link.release(owner, left, Releasing::InOrder))
         }
 
         fn release_and_hand_over(
@@ -122,7 +127,7 @@ macro_rules! operations_on_a_key {
             next: NextWaiter,
         ) -> StoreFuture<bool> {
             let left = self.waiters().leaves(&owner);
-            self.run(key, move |link| link.release(owner, left, Some(next)))
+            self.run(key, move |link| link.release(owner, left, Releasing::To(next)))
         }
 
         fn keep_taken(&self, key: &Key, &owner: &OwnerToken, rest: Duration) -> StoreFuture<bool> {
@@ -173,6 +178,7 @@ use connect::{
 };
 pub use keys::names_on_server;
 use link::{Form, Inner, Link, Seen};
+use queue::Releasing;
 #[cfg(feature = "tls")]
 pub use tls::Tls;
 use waiters::Waiters;

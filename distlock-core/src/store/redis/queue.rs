@@ -36,6 +36,9 @@ const LONG: Duration = Duration::from_secs(1);
 /// What an owner names in place of a channel if it is not to join the queue.
 const NO_CHANNEL: &str = "-";
 
+/// Sent in place of an entry, this lets a release skip the queue unless the lock is marked as having waiters.
+const UNLESS_MARKED: &str = "unless-marked";
+
 /// For how long a newcomer leaves a free key to those that poll for it. Its refusal has this as the rest of a
 /// lease.
 const LEFT_TO_OTHERS: Duration = Duration::from_millis(25);
@@ -52,6 +55,16 @@ pub(super) enum Standing {
     /// It is in no queue: another library, or an older version of this one, takes the key, too. Or it does
     /// not wait.
     Polls,
+}
+
+/// How a release is sent.
+pub(super) enum Releasing {
+    /// The cheapest command goes first. If somebody may wait, the queue's script follows in a second round trip.
+    Awaited,
+    /// The script goes first, because a later command could overtake a second round trip.
+    InOrder,
+    /// The script also acquires for this waiter of the same process.
+    To(NextWaiter),
 }
 
 impl Inner {
@@ -208,28 +221,32 @@ impl Link {
     }
 
     /// Ends the owner's lease or wait, which hands the key to the first waiter. `left` are the entries that
-    /// the owner may have in the queue, if it has waited. `next` is a waiter of this process, which asks by
-    /// this release.
+    /// the owner may have in the queue, if it has waited.
     pub(super) async fn release(
         self,
         owner: OwnerToken,
         left: Option<Vec<String>>,
-        next: Option<NextWaiter>,
+        how: Releasing,
     ) -> Result<bool> {
         if owner.age() > LONG {
             self.note_held();
         }
-        let next = next.filter(|_| self.store.names_next(&self.key));
+        let is_awaited = !matches!(how, Releasing::InOrder);
+        let next = match how {
+            Releasing::To(next) if self.store.names_next(&self.key) => Some(next),
+            _ => None,
+        };
         // Whether the next waiter may have the key is not known during an embargo.
         if self.has_queue() && self.may_grant().is_ok() {
             let is_alone = left.is_none() && next.is_none() && self.may_be_uncontended();
-            let mut released = if is_alone { self.delete(owner).await } else { Ok(false) };
-            if let Ok(false) = released {
-                if is_alone {
-                    self.note_held();
-                }
-                released = pinned(|| self.hand_over(owner, left, next)).await;
-            }
+            let released = if !is_alone {
+                pinned(|| self.hand_over(owner, left, next)).await
+            } else if is_awaited {
+                self.delete_or_hand_over(owner).await
+            } else {
+                let released = pinned(|| self.run_queue((Text(owner), UNLESS_MARKED))).await;
+                released.map(|reply| reply.is_some()).or_else(not_of_another_type)
+            };
             if let Some(released) = self.unless_refused(released) {
                 return released;
             }
@@ -237,6 +254,15 @@ impl Link {
             self.waiters().must_ask(&next.owner);
         }
         pinned(|| self.release_any(owner)).await
+    }
+
+    /// Deletes a lock that nobody waits for, or else hands it over in a second round trip.
+    async fn delete_or_hand_over(&self, owner: OwnerToken) -> Result<bool> {
+        if self.delete(owner).await? {
+            return Ok(true);
+        }
+        self.note_held();
+        pinned(|| self.hand_over(owner, None, None)).await
     }
 
     /// Ends the owner's lease without a look at the queue. After an acquire that was not answered, it is not known

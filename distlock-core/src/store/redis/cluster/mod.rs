@@ -18,8 +18,8 @@ mod topology;
 
 use self::servers::Servers;
 use super::{
-    commands::Wish, connect::endpoint::Endpoint, keys::slot_of, link::Link, through_a_failover,
-    waiters::Waiters,
+    commands::Wish, connect::endpoint::Endpoint, keys::slot_of, link::Link, queue::Releasing,
+    through_a_failover, waiters::Waiters,
 };
 use crate::{
     error::{LockError, StoreError, StoreErrorKind},
