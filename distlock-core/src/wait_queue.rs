@@ -44,10 +44,6 @@ use crate::{
     token::OwnerToken,
 };
 
-/// After this many local hand-overs in a row the key is released: waiters of other runtimes and processes are
-/// to be served too.
-const LOCAL_HAND_OVERS_IN_A_ROW: u32 = 16;
-
 /// How often a contender asks that is in the store's queue. Each question also shows that it has not gone.
 /// That is the bound for every message that was lost.
 const ASK_EVERY: Duration = Duration::from_millis(1200);
@@ -113,8 +109,6 @@ pub(crate) struct QueueState {
     /// A lease that was left to that contender. Its owner stays the same, so for the store nothing has
     /// changed.
     pub(crate) local_hand_over: Option<Box<(OwnerToken, HandOver)>>,
-    /// How many leases in a row were handed over locally.
-    local_hand_overs: u32,
 }
 
 /// A holder, as the store's answer to an acquire tells of it.
@@ -216,7 +210,7 @@ impl WaitQueue {
     /// Takes the waiter that the release about to be sent should hand the key to.
     pub(crate) fn take_next(&self) -> Option<NextWaiter> {
         let mut state = self.state.lock();
-        (state.held_here, state.local_hand_overs) = (false, 0);
+        state.held_here = false;
         state.next.take()
     }
 
@@ -226,15 +220,12 @@ impl WaitQueue {
     /// served first.
     pub(crate) fn hand_over_locally(&self, lease: &Lease, now: Moment) -> bool {
         let mut state = self.state.lock();
-        if state.accepts_local_hand_over != Some(lease.options.ttl)
-            || state.local_hand_overs == LOCAL_HAND_OVERS_IN_A_ROW
-        {
+        if state.accepts_local_hand_over != Some(lease.options.ttl) {
             return false;
         }
         let Some(hand_over) = lease.local_hand_over(now) else { return false };
         state.accepts_local_hand_over = None;
         state.local_hand_over = Some(Box::new((lease.owner, hand_over)));
-        state.local_hand_overs += 1;
         self.wake.notify_one();
         true
     }

@@ -204,3 +204,29 @@ async fn a_lease_whose_next_holder_leaves_is_released() {
         free.expect("the key is free").release().await.unwrap();
     }
 }
+
+/// With two tasks, the runtime's queue is empty after each hand-over, so the count cannot live there.
+#[tokio::test]
+async fn two_unfair_tasks_pass_a_lease_on_at_most_16_times_before_another_process_gets_the_key() {
+    let server = RedisServer::start();
+    let (locks, rival) = (manager(server.url()).await, manager(server.url()).await);
+    let mut held = locks.lock("k").acquire().await.unwrap();
+    let rival = wait_in_queue(&server, &rival, 1).await;
+    let mut hand_overs = 0;
+    loop {
+        let mut next = wait_for(locks.lock("k").fair(false));
+        queue_has(&server, 2).await;
+        // The reply to the waiter's request has arrived by the time that a later command returns.
+        locks.inspect("k").await.unwrap();
+        held.release().await.unwrap();
+        eventually(SOON, async || next.is_finished() || rival.is_finished()).await;
+        if rival.is_finished() {
+            break;
+        }
+        held = (&mut next).await.unwrap();
+        hand_overs += 1;
+        assert!(hand_overs <= 16, "the other process starves");
+        queue_has(&server, 1).await;
+    }
+    assert_eq!(hand_overs, 16);
+}

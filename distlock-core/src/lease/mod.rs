@@ -34,6 +34,9 @@ mod life;
 
 pub(crate) use life::{Abandoned, Action, Event, Farewell, Life, Owner, Question, Sent, Stage};
 
+/// After this many local hand-overs in a row, the key is released so that other runtimes and processes get a turn.
+const MAX_LOCAL_HAND_OVERS: u8 = 16;
+
 /// How long a lease may be believed in, counted from before it was asked for: the server started its clock
 /// somewhere between the question and the answer.
 fn validity(ttl: Duration) -> Duration {
@@ -64,6 +67,8 @@ pub(crate) struct Lease {
     /// Notified when the lease is [lost](Self::lose). Whoever listens before it reads the status misses nothing.
     pub(crate) loss: Notify,
     has_at_least_begun: AtomicBool,
+    /// How many local hand-overs in a row have led to this lease.
+    local_hand_overs: u8,
     /// The end of `max_hold`.
     hold_until: Option<Instant>,
     state: Mutex<State>,
@@ -127,6 +132,7 @@ impl Lease {
             bodies: Count::default(),
             loss: Notify::new(),
             has_at_least_begun: AtomicBool::new(false),
+            local_hand_overs: grant.local_hand_overs,
             // A deadline that overflows `Instant` counts as no deadline.
             hold_until: options.max_hold.and_then(|hold| now.at.checked_add(hold)),
             state: Mutex::new(State {
@@ -345,8 +351,14 @@ impl Lease {
     pub(crate) fn local_hand_over(&self, now: Moment) -> Option<HandOver> {
         let State { sent, lasts, .. } = *self.state.lock();
         let is_worth_it = self.remaining(now) > lasts / 2;
-        (is_worth_it && !self.life.lost_question && self.keep_until(now).is_none())
-            .then(|| HandOver { left_at: Some(now), ..HandOver::new(sent, lasts) })
+        let must_end = self.life.lost_question
+            || self.keep_until(now).is_some()
+            || self.local_hand_overs >= MAX_LOCAL_HAND_OVERS;
+        (is_worth_it && !must_end).then(|| HandOver {
+            left_at: Some(now),
+            local_hand_overs: self.local_hand_overs + 1,
+            ..HandOver::new(sent, lasts)
+        })
     }
 
     /// Notes how long a poll of a body took, or by how much the keeper woke late.

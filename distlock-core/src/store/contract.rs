@@ -557,13 +557,15 @@ pub struct HandOver {
     pub claim_within: Option<Duration>,
     /// When its holder has left it, if that was in this process.
     pub(crate) left_at: Option<Moment>,
+    /// How often in a row the lease has passed between tasks of one runtime, without the store.
+    pub(crate) local_hand_overs: u8,
 }
 
 impl HandOver {
     /// A lease without a fencing token that lasts this long from a moment that is not later than its grant.
     #[must_use]
     pub const fn new(since: Moment, lasts: Duration) -> Self {
-        Self { fence: None, permit: 0, since, lasts, claim_within: None, left_at: None }
+        Self { fence: None, permit: 0, since, lasts, claim_within: None, left_at: None, local_hand_overs: 0 }
     }
 
     /// Sets how long after `since` the store waits for the waiter's [claim](crate::Store::confirm_hand_over).
