@@ -31,6 +31,7 @@ mod script;
 mod several_keys;
 mod several_runtimes;
 mod silent_waiters;
+mod stale_entries;
 mod third_parties;
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -35,7 +35,7 @@ impl<K, V> Default for Notes<K, V> {
     }
 }
 
-impl<K: Clone + Eq + Hash, V: Copy> Notes<K, V> {
+impl<K: Clone + Eq + Hash, V: Clone> Notes<K, V> {
     pub(super) fn note(&self, key: &K, value: V, now: Instant, until: Instant) {
         let Noted { notes, latest } = &mut *self.noted.lock();
         if notes.len() >= MOST {
@@ -65,8 +65,8 @@ impl<K: Clone + Eq + Hash, V: Copy> Notes<K, V> {
             noted.notes.clear();
             self.any.store(false, Ordering::Relaxed);
         }
-        let &(value, until) = noted.notes.get(key)?;
-        (now < until).then_some(value)
+        let (value, until) = noted.notes.get(key)?;
+        (now < *until).then(|| value.clone())
     }
 }
 

@@ -52,6 +52,8 @@ pub(super) enum Standing {
     Holds,
     /// It is in the queue.
     Waits,
+    /// It is in the queue again. An earlier entry was gone, and may have been handed a lease that has ended since.
+    Requeued,
     /// It is in no queue: another library, or an older version of this one, takes the key, too. Or it does
     /// not wait.
     Polls,
@@ -206,10 +208,14 @@ impl Link {
         let (standing, answer) = answer?;
         match standing {
             Standing::Holds => {
-                self.waiters().holds(owner);
+                self.waiters().holds_without_entries(owner);
                 return Ok(answer);
             }
             Standing::Waits => self.waiters().note_queued(owner, &entry, sent),
+            Standing::Requeued => {
+                self.waiters().may_have_missed_grant(owner);
+                self.waiters().note_queued(owner, &entry, sent);
+            }
             Standing::Polls => self.polls(owner),
         }
         // Without messages, the owner's entry is passed over.
@@ -297,10 +303,16 @@ impl Link {
                 Ok(Some((Standing::Holds, granted))) => {
                     self.waiters().tell(&channel.name, || self.key.clone(), next, granted, Some(*sent));
                 }
-                Ok(Some((Standing::Waits, _))) => self.waiters().note_queued(next, entry, *sent),
+                Ok(Some((Standing::Waits | Standing::Requeued, _))) => {
+                    self.waiters().note_queued(next, entry, *sent)
+                }
                 Ok(Some((Standing::Polls, _))) => self.polls(next),
+                Err(error) if error.outcome_unknown() => self.waiters().named_in_doubt(&self.key, next),
                 Ok(None) | Err(_) => self.waiters().must_ask(next),
             }
+        }
+        if ended.is_ok() {
+            self.waiters().has_left(&owner);
         }
         ended.map(|ended| ended.is_some()).or_else(not_of_another_type)
     }
@@ -320,7 +332,11 @@ impl Link {
     /// Runs the script; `None` if there was nothing to end.
     pub(super) async fn run_queue(&self, args: impl ToRedisArgs) -> Result<Option<(Standing, Acquired)>> {
         let answer: Value = self.script(Script::Queue, &RedisKey::of_queue(&self.key), args).await?;
-        let standing = |kind| if kind == 2 { Standing::Waits } else { Standing::Polls };
+        let standing = |kind| match kind {
+            2 => Standing::Waits,
+            3 => Standing::Polls,
+            _ => Standing::Requeued,
+        };
         Ok(Some(match *answer.as_sequence().unwrap_or(std::slice::from_ref(&answer)) {
             [Value::Int(0)] => return Ok(None),
             [Value::Int(1)] => (Standing::Holds, Acquired::granted(None)),
@@ -329,7 +345,7 @@ impl Link {
             }
             [Value::Int(1), Value::Int(token)] => (Standing::Holds, with_token(token.try_into().ok())?),
             [Value::Int(kind @ (2 | 3))] => (standing(kind), Acquired::busy(Some(LEFT_TO_OTHERS))),
-            [Value::Int(kind @ (2 | 3)), Value::Int(pttl), Value::BulkString(ref holder)] => {
+            [Value::Int(kind @ 2..=4), Value::Int(pttl), Value::BulkString(ref holder)] => {
                 (standing(kind), self.busy(Some(holder.clone()), pttl))
             }
             _ => return Err(nonsense(ANSWERS)),

@@ -25,7 +25,7 @@ use crate::{
     clock::Moment,
     key::Key,
     seam::{self, Counted, HashMap},
-    store::{Acquired, HandOver, Hint, HintFuture, Store},
+    store::{Acquired, HandOver, Hint, HintFuture, Store, notes::Notes},
     sync::Mutex,
     token::{FencingToken, OwnerToken},
 };
@@ -41,7 +41,18 @@ const MOST_ENTRIES: usize = 8;
 const UNWANTED_FOR: Duration = Duration::from_secs(60);
 
 /// Releases a key that was handed over to an owner that nobody here waits or holds with.
-type ReleaseUnwanted = Box<dyn Fn(Key, OwnerToken) + Send + Sync>;
+type ReleaseUnwanted = Box<dyn Fn(Key, OwnerToken, Repeat) + Send + Sync>;
+
+/// For how long the release of an unwanted key is repeated.
+#[derive(Clone, Copy, PartialEq)]
+enum Repeat {
+    UntilConfirmed,
+    /// For all of [`UNWANTED_FOR`], because the command that hands the key over may still be in flight.
+    WhileInDoubt,
+}
+
+/// The pauses between the releases of [`Repeat::WhileInDoubt`].
+const WHILE_IN_DOUBT: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
 /// The waiters of a store, or of all servers of a cluster.
 #[derive(Default)]
@@ -49,6 +60,8 @@ pub(super) struct Waiters {
     known: Mutex<HashMap<OwnerToken, Waiter>>,
     /// How many are known. Without any, a release takes no lock.
     number: AtomicUsize,
+    /// The entries of owners whose release is not confirmed yet. A retry of the release must name them too.
+    leaving: Notes<OwnerToken, Vec<String>>,
     release_unwanted: OnceLock<ReleaseUnwanted>,
 }
 
@@ -58,9 +71,15 @@ struct Waiter {
     entries: Vec<String>,
     /// The channel over which it is told.
     channel: Arc<str>,
-    /// When its latest answered question was sent. The server has written a message that is read after that
-    /// answer later, too, so that a lease which it tells of counts from there.
+    /// A moment before any hand-over whose message is still to come. A lease in such a message counts from here.
+    ///
+    /// This is when the latest request was sent that found the owner's earlier entries still in the queue. The order of
+    /// replies and messages would not be proof enough, because some proxies and servers do not keep it.
     asked: Option<Moment>,
+    /// An entry has left the queue, perhaps by a hand-over, so `asked` must not advance.
+    may_have_missed_grant: bool,
+    /// Set if a release of this key named the owner and got no reply. That release may still hand it the key.
+    named_in_doubt: Option<Key>,
     state: State,
     /// Notified when the owner was told something, or has to ask.
     wake: Arc<Notify>,
@@ -82,12 +101,19 @@ impl Waiters {
         store: impl Fn() -> Option<S> + Send + Sync + 'static,
     ) {
         let store = Arc::new(store);
-        let _ = self.release_unwanted.set(Box::new(move |key, owner| {
+        let _ = self.release_unwanted.set(Box::new(move |key, owner, repeat| {
             let store = Arc::clone(&store);
             let released = async move {
-                let (until, mut pauses) = (Instant::now() + UNWANTED_FOR, Backoff::AFTER_FAILURE);
+                let until = Instant::now() + UNWANTED_FOR;
+                let mut pauses = Backoff::AFTER_FAILURE;
+                if repeat == Repeat::WhileInDoubt {
+                    pauses = WHILE_IN_DOUBT;
+                    // The owner's own release goes first.
+                    sleep(pauses.next_delay()).await;
+                }
                 while let Some(store) = store() {
-                    if store.release(&key, &owner).await.is_ok() || Instant::now() >= until {
+                    let is_confirmed = store.release(&key, &owner).await.is_ok();
+                    if is_confirmed && repeat == Repeat::UntilConfirmed || Instant::now() >= until {
                         return;
                     }
                     drop(store);
@@ -116,16 +142,19 @@ impl Waiters {
             entries: Vec::new(),
             channel: Arc::clone(channel),
             asked: None,
+            may_have_missed_grant: false,
+            named_in_doubt: None,
             state: State::Waits,
             wake: Arc::default(),
             _counted: Counted::default(),
         });
-        if !Arc::ptr_eq(&waiter.channel, channel) {
-            // What is told over the new connection is not in order with earlier answers.
-            (waiter.channel, waiter.asked) = (Arc::clone(channel), None);
-        }
         if let State::Told(_) | State::Holds = waiter.state {
             waiter.state = State::Waits;
+            waiter.may_have_missed_grant = true;
+        }
+        if !Arc::ptr_eq(&waiter.channel, channel) {
+            // Only entries that name the new channel can cause a message on it.
+            (waiter.channel, waiter.asked) = (Arc::clone(channel), None);
         }
         waiter.ttl = ttl;
         // While the server does not answer, each question may have left an entry. The latest are enough:
@@ -140,13 +169,20 @@ impl Waiters {
     /// Called when the owner is in the queue, by the question with this entry, which was sent at `sent`.
     pub(super) fn note_queued(&self, owner: &OwnerToken, entry: &str, sent: Moment) {
         self.change(owner, |waiter| {
-            waiter.asked = Some(sent);
+            if waiter.asked.is_none() || !waiter.may_have_missed_grant {
+                (waiter.asked, waiter.may_have_missed_grant) = (Some(sent), false);
+            }
             let answered = waiter.entries.iter().position(|other| other == entry);
             waiter.entries.drain(..answered.unwrap_or(0));
             if let State::Polls(_) = waiter.state {
                 waiter.state = State::Waits;
             }
         });
+    }
+
+    /// Called when an earlier entry of the owner was no longer in the queue.
+    pub(super) fn may_have_missed_grant(&self, owner: &OwnerToken) {
+        self.change(owner, |waiter| waiter.may_have_missed_grant = true);
     }
 
     /// Called when the owner has to poll, because others that are in no queue take the key, too.
@@ -175,24 +211,65 @@ impl Waiters {
         self.change(owner, |waiter| waiter.wake.notify_one());
     }
 
-    /// Called when a question was answered by the key.
+    /// Called when a release that named the owner got no reply. The owner has to send its own request. Once it has left,
+    /// it is released repeatedly, because that release may still hand it the key.
+    pub(super) fn named_in_doubt(&self, key: &Key, owner: &OwnerToken) {
+        let is_known = self.change(owner, |waiter| {
+            waiter.named_in_doubt = Some(key.clone());
+            waiter.wake.notify_one();
+        });
+        if is_known.is_none() {
+            self.release_unwanted(key.clone(), owner, Repeat::WhileInDoubt);
+        }
+    }
+
+    /// Called when a plain command has granted the key. The owner's entries are still in the queue, and its release has
+    /// to remove them before it hands the key over.
     pub(super) fn holds(&self, owner: &OwnerToken) {
+        self.change(owner, |waiter| waiter.state = State::Holds);
+    }
+
+    /// Called when the queue's script has granted the key and removed the owner's entries.
+    pub(super) fn holds_without_entries(&self, owner: &OwnerToken) {
         self.change(owner, |waiter| {
             waiter.entries.clear();
             waiter.state = State::Holds;
         });
     }
 
-    /// Called when the owner's release is sent. Gives back the entries that it may have in the queue; `None` if it has
-    /// not waited.
+    /// Called each time that the owner's release is sent. Returns the entries that the owner may have in the queue, or
+    /// `None` if it has not waited.
     pub(super) fn leaves(&self, owner: &OwnerToken) -> Option<Vec<String>> {
+        let Some(waiter) = self.remove(owner) else { return self.leaving.get(owner, Instant::now) };
+        if let Some(key) = waiter.named_in_doubt {
+            self.release_unwanted(key, owner, Repeat::WhileInDoubt);
+        }
+        if !waiter.entries.is_empty() {
+            let now = Instant::now();
+            self.leaving.note(owner, waiter.entries.clone(), now, now + UNWANTED_FOR);
+        }
+        Some(waiter.entries)
+    }
+
+    /// Called when the server has removed the entries that [`leaves`](Self::leaves) returned.
+    pub(super) fn has_left(&self, owner: &OwnerToken) {
+        self.leaving.forget(owner);
+    }
+
+    fn remove(&self, owner: &OwnerToken) -> Option<Waiter> {
         if self.number.load(Ordering::Acquire) == 0 {
             return None;
         }
         let mut known = self.known.lock();
-        let waiter = known.remove(owner)?;
+        let waiter = known.remove(owner);
         self.number.store(known.len(), Ordering::Release);
-        Some(waiter.entries)
+        waiter
+    }
+
+    fn release_unwanted(&self, key: Key, owner: &OwnerToken, repeat: Repeat) {
+        if let Some(release) = self.release_unwanted.get() {
+            release(key, *owner, repeat);
+        }
     }
 
     /// Whether the owner waits.
@@ -233,10 +310,7 @@ impl Waiters {
         let mut known = self.known.lock();
         let Some(waiter) = known.get_mut(owner) else {
             drop(known);
-            if let Some(release) = self.release_unwanted.get() {
-                release(key(), *owner);
-            }
-            return;
+            return self.release_unwanted(key(), owner, Repeat::UntilConfirmed);
         };
         if let State::Holds = waiter.state {
             return;
@@ -294,8 +368,10 @@ impl Waiters {
             }
             let told = waiters.change(&owner, |waiter| match waiter.state {
                 State::Told(hand_over) => {
-                    // Later questions may have left theirs.
-                    waiter.entries.drain(..1.min(waiter.entries.len()));
+                    // The hand-over has removed the first entry, unless it was for an even earlier one.
+                    if !waiter.may_have_missed_grant && !waiter.entries.is_empty() {
+                        waiter.entries.remove(0);
+                    }
                     waiter.state = State::Holds;
                     Some(hand_over)
                 }
@@ -337,7 +413,7 @@ mod tests {
         let (waiters, owner, released) =
             (Arc::<Waiters>::default(), OwnerToken::random(), Arc::new(Mutex::new(0)));
         let counted = Arc::clone(&released);
-        let _ = waiters.release_unwanted.set(Box::new(move |_, _| *counted.lock() += 1));
+        let _ = waiters.release_unwanted.set(Box::new(move |_, _, _| *counted.lock() += 1));
         assert_eq!(waiters.asks(&owner, TTL, Some("entry".to_owned()), &"channel".into()), [""; 0]);
         (waiters, owner, released)
     }
@@ -385,7 +461,10 @@ mod tests {
     #[test]
     fn a_key_is_released_again_that_is_handed_to_an_owner_which_has_left() {
         let (waiters, owner, released) = waiting();
-        assert_eq!(waiters.leaves(&owner), Some(vec!["entry".to_owned()]));
+        for _sending in 0..2 {
+            assert_eq!(waiters.leaves(&owner), Some(vec!["entry".to_owned()]));
+        }
+        waiters.has_left(&owner);
         assert_eq!(waiters.leaves(&owner), None);
         tell(&waiters, &owner);
         assert_eq!(*released.lock(), 1);

@@ -10,20 +10,27 @@
 --         {1, number}: the same, with its fencing token, or its permit if that is not the first one.
 --         {WAITS, PTTL, holder}: it is in the queue. It asks again after 1.2 s, or when the lease would lapse, unless it is
 --                                told before.
+--         {REQUEUED, PTTL, holder}: the same, but an earlier entry of the owner was gone. That entry may have been
+--                                   handed the lock, and the message about it may still be in flight.
 --         {POLLS, PTTL, holder}: it is in no queue.
 --         WAITS or POLLS alone: the same after a release, and if nobody holds the lock.
 --
 -- The lock's value says who holds it and whether somebody may wait: the owner, and then ` +`, with the age in ms of its
 -- token at the grant if it had waited for a second or more. The queue only says who is next. It may be wrong at any
 -- time, which costs time and nothing else.
-local WAITS, POLLS = 2, 3
+local WAITS, POLLS, REQUEUED = 2, 3, 4
 -- An entry: the owner, which is its token and its label; for how long it had waited when it asked, in us; its
 -- ttl and how long the fencing counter lasts, in ms, or 0 if it wants no token; how many may hold the lock; and
 -- its channel, or - if it does not wait. The queue has the entries by their time of arrival, in us by the server's clock.
 local ENTRY = '^(%S+ %S+) (%d+) (%d+) (%d+) (%d+) (.+)$'
+-- An owner of this version: a whole UUID v8, a space and a label. Any other value belongs to somebody else, and must not
+-- be modified.
+local OWNER = '^%x%x%x%x%x%x%x%x%-%x%x%x%x%-8%x%x%x%-[89ab]%x%x%x%-%x%x%x%x%x%x%x%x%x%x%x%x %S+$'
 -- While a lock is polled, a newcomer lets the others try first, and one who starves has older versions leave the lock
 -- free. A waiter that is silent for long hangs, and is passed over. In us.
 local NEWCOMER, STARVES, SILENCE = 10000, 1000000, 3600000
+-- A waiter polls every 1.2 s. One of its polls in each period of SWEEP_EVERY may remove the entries of dead waiters. In us.
+local POLL_EVERY, SWEEP_EVERY = 1200000, 5000000
 
 local ended, now = ARGV[1] ~= '' and ARGV[1], clock + 0
 local asker, waited, ttl, lasts, _, channel = string.match(ARGV[2], ENTRY)
@@ -45,10 +52,28 @@ for at = #KEYS, 5, -1 do
 end
 local permit = lock > 1 and lock - 5
 
+-- Removes the entries for which `is_unwanted(entry, arrival)` is true, and returns their number. Reads the whole queue.
+local function remove_entries(is_unwanted)
+  local removed, entries = 0, redis.pcall('ZRANGE', KEYS[3], '0', '-1', 'WITHSCORES')
+  for at = 1, #entries, 2 do
+    if is_unwanted(entries[at], entries[at + 1]) and redis.pcall('ZREM', KEYS[3], entries[at]) == 1 then
+      removed = removed + 1
+    end
+  end
+  return removed
+end
+
 -- A replica refuses ZREM, whatever it lacks, and so does not answer "nothing to end".
 local left = (ARGV[3] or ended and not is_owners) and redis.pcall('ZREM', KEYS[3], '', unpack(ARGV, 3))
 if ended and not is_owners then
-  return type(left) == 'table' and left or (left > 0 and not asker) and 1 or 0 -- 1: a waiter has given up
+  if type(left) == 'table' then
+    return left
+  end
+  if not ARGV[3] then
+    -- A repeated release does not know the entry that a late request of its owner has added.
+    left = remove_entries(function(entry) return string.find(entry, ended .. ' ', 1, true) == 1 end)
+  end
+  return (left > 0 and not asker) and 1 or 0 -- 1: a waiter has given up
 elseif ended then
   holder = false
 elseif is_owners then
@@ -76,7 +101,7 @@ end
 -- A lock is queued, or polled while there is a note.
 local would_wait = asker and channel ~= '-'
 local note = would_wait and redis.pcall('GET', KEYS[2])
-if would_wait and holder and not string.find(holder, '^%x+%-%x+%-8') then
+if would_wait and holder and not string.find(holder, OWNER) then
   -- The holder is no UUID v8: an older version of this library, or another one, takes the lock, too, and is not in the
   -- queue. The note is what older versions write for their own queue. What they keep must not outlast it.
   local polled = math.max(5000, redis.call('PTTL', KEYS[2]), redis.call('PTTL', KEYS[5]))
@@ -139,5 +164,25 @@ redis.call('PEXPIRE', KEYS[3], '10000')
 if not is_marked then
   redis.call('SET', KEYS[lock], holder .. ' +', 'KEEPTTL')
 end
+if ended then
+  return WAITS
+end
+
+-- A release skips dead waiters, but a leader never releases, and live waiters keep the queue from expiring. So the
+-- waiter at the head sweeps the queue now and then. If the head is dead, any waiter does.
+if waited > SWEEP_EVERY and waited % SWEEP_EVERY < POLL_EVERY then
+  local function is_silent(entry, arrival)
+    return math.abs(now - arrival - string.match(entry, '^%S+ %S+ (%d+)')) >= SILENCE
+  end
+  local head, arrival = unpack(redis.pcall('ZRANGE', KEYS[3], '0', '0', 'WITHSCORES'))
+  if head and (head == ARGV[2] or is_silent(head, arrival)) then
+    remove_entries(is_silent)
+  end
+end
+
 -- If one permit had lapsed, another one may be free, too: the owner asks again at once.
-return ended and WAITS or {WAITS, was_free and KEYS[6] and 0 or redis.call('PTTL', KEYS[lock]), holder}
+local remaining = was_free and KEYS[6] and 0 or redis.call('PTTL', KEYS[lock])
+if ARGV[3] and left ~= #ARGV - 2 then
+  return {REQUEUED, remaining, holder}
+end
+return {WAITS, remaining, holder}
