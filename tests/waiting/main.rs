@@ -19,6 +19,7 @@ mod broken_locks;
 mod cost;
 mod fenced_hand_over;
 mod foreign_libraries;
+mod free_permits;
 mod hand_over;
 mod lapsed_keys;
 mod local_hand_over;

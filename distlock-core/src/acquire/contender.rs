@@ -15,6 +15,7 @@ use crate::{
     events::{self, Gauge, Gauged},
     lease::{Event, Lease, Owner, Stage},
     options::Options,
+    shared::Phase,
     store::{Enqueue, Hint, NextWaiter},
     wait_queue::{Conversation, QueueState, WaitQueue},
 };
@@ -27,7 +28,7 @@ impl Call<'_> {
         let mut place = Place { call: self, queue: OnceLock::new(), has_turn: true };
         if let Some(queue) = self.keeper.wait_queues.join(self.key) {
             (place.queue, place.has_turn) = (queue.into(), false);
-            place.has_turn = before(deadline, place.queue().turn.notified()).await.is_some();
+            place.has_turn = before(deadline, place.queue().take_turn()).await.is_some();
             if !place.has_turn || deadline.is_some_and(|deadline| Instant::now() >= deadline) {
                 place.pass_turn();
                 return place.give_up().await;
@@ -76,7 +77,7 @@ impl Place<'_> {
 
     fn pass_turn(&mut self) {
         if mem::take(&mut self.has_turn) {
-            self.queue().turn.notify_one();
+            self.queue().pass_turn();
         }
     }
 
@@ -96,6 +97,10 @@ impl Place<'_> {
 impl Drop for Place<'_> {
     fn drop(&mut self) {
         self.pass_turn();
+        // A drain wakes one contender of each queue, and a semaphore may have several.
+        if self.call.keeper.shared.has_reached(Phase::Draining) {
+            self.queue().wake.notify_one();
+        }
         if let Some(mut left) = self.call.keeper.wait_queues.leave(self.call.key, self.queue()) {
             self.call.see_off(&mut left.owner);
         }
@@ -259,6 +264,7 @@ impl<'a> Contender<'a> {
         }
         let (heard, mut state) = (Instant::now(), self.place.state());
         state.schedule_retry(asked);
+        self.place.queue().end_spare_turns(&mut state);
         if let Err(Refusal::Busy(seen)) = answer {
             state.note_holder(seen.clone(), heard);
             self.talk.ask_at = self.is_queued().then(|| state.note_queued(heard));
@@ -283,7 +289,7 @@ impl Drop for Contender<'_> {
         if let Some(question) = &talk.owner.question {
             state.schedule_retry(question.sent.at);
         }
-        if talk.owner.is_worth_resuming() {
+        if talk.owner.is_worth_resuming() && state.has_one_turn() {
             let unknown = Owner::new(talk.owner.token);
             let owner = mem::replace(&mut talk.owner, unknown);
             state.left = Some(Box::new(Conversation { owner, ..*talk }));

@@ -39,7 +39,7 @@ use crate::{
         retry::{Resending, send_with_retries},
     },
     token::OwnerToken,
-    wait_queue::SeenHolder,
+    wait_queue::{SeenHolder, WaitQueue},
 };
 
 mod contender;
@@ -94,12 +94,10 @@ impl Call<'_> {
     /// Asks for the key, and waits for it so long.
     pub(crate) async fn acquire(&self, wait: Wait) -> Result<LockGuard, LockError> {
         let answer = match wait {
-            // A call without `wait` must not overtake the waiters of this runtime, even if the key is free.
-            Wait::No if self.keeper.wait_queues.find(self.key).is_some() => self.ask_who_holds().await,
-            Wait::No => {
-                let mut asking = OwnerOfCall { call: self, owner: self.new_owner() };
-                self.ask(&mut asking.owner, None, &self.reached_key).await
-            }
+            Wait::No => match self.keeper.wait_queues.find(self.key) {
+                None => self.acquire_now().await,
+                Some(queue) => Box::pin(self.acquire_behind(&queue)).await,
+            },
             wait => self.wait_until(wait.deadline(self.began)).await,
         };
         match answer {
@@ -117,6 +115,28 @@ impl Call<'_> {
                 })
             }
         }
+    }
+
+    /// Sends one acquire request, and does not join the store's queue.
+    async fn acquire_now(&self) -> Answer {
+        let mut asking = OwnerOfCall { call: self, owner: self.new_owner() };
+        self.ask(&mut asking.owner, None, &self.reached_key).await
+    }
+
+    /// Acquires for a call without `wait` while other calls of this runtime wait. The call must not overtake them, even
+    /// if the key is free, so it only gets a permit that none of them needs.
+    async fn acquire_behind(&self, queue: &WaitQueue) -> Answer {
+        if queue.waiters() >= self.key.permits() {
+            return self.ask_who_holds().await;
+        }
+        // The store already counts the permits of contenders, whose requests were sent before this one.
+        let promised = queue.waiters_without_turn();
+        let lease = self.acquire_now().await?;
+        if lease.free_permits.is_some_and(|free| usize::from(free) < promised) {
+            LockGuard::new(lease, self.keeper.clone()).let_go();
+            return Err(Refusal::Busy(SeenHolder::default()));
+        }
+        Ok(lease)
     }
 
     /// Lets the call ask the store, unless the manager ends.
@@ -181,9 +201,10 @@ impl Call<'_> {
             owner.life.step(Event::Unanswered, now.at);
         }
         let (event, refusal) = match answer {
-            Ok(Acquired::Granted { fence, permit }) => {
+            Ok(Acquired::Granted { fence, permit, free_permits }) => {
                 owner.life.step(Event::Granted, now.at);
-                let granted = HandOver { fence, permit, ..HandOver::new(sent, ttl) };
+                let free_permits = free_permits.and_then(|free| free.min(key.permits() - 1).try_into().ok());
+                let granted = HandOver { fence, permit, free_permits, ..HandOver::new(sent, ttl) };
                 if owner.life.lost_question {
                     // Boxed: the usual question does not carry the size of this future.
                     return Box::pin(self.renew_grant(owner, granted)).await;

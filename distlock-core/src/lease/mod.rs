@@ -69,6 +69,8 @@ pub(crate) struct Lease {
     has_at_least_begun: AtomicBool,
     /// How many local hand-overs in a row have led to this lease.
     local_hand_overs: u8,
+    /// How many permits were still free at the grant, if the store reported it.
+    pub(crate) free_permits: Option<u8>,
     /// The end of `max_hold`.
     hold_until: Option<Instant>,
     state: Mutex<State>,
@@ -133,6 +135,7 @@ impl Lease {
             loss: Notify::new(),
             has_at_least_begun: AtomicBool::new(false),
             local_hand_overs: grant.local_hand_overs,
+            free_permits: grant.free_permits,
             // A deadline that overflows `Instant` counts as no deadline.
             hold_until: options.max_hold.and_then(|hold| now.at.checked_add(hold)),
             state: Mutex::new(State {

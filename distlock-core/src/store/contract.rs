@@ -29,7 +29,7 @@ use crate::{
 pub type StoreFuture<T> = Pin<Box<dyn Future<Output = Result<T, StoreError>> + Send>>;
 
 /// The answer to an acquire. A store that wraps another passes an answer on that it does not know.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Eq)]
 #[non_exhaustive]
 pub enum Acquired {
     /// The owner holds the key for the ttl.
@@ -39,6 +39,9 @@ pub enum Acquired {
         fence: Option<FencingToken>,
         /// Which of the key's [permits](Key::permits) the owner has, counted from 0.
         permit: usize,
+        /// How many permits are still free, if the store knows. That many waiters then acquire concurrently.
+        /// Equality ignores this hint.
+        free_permits: Option<usize>,
     },
     /// Another owner holds the key.
     #[non_exhaustive]
@@ -54,13 +57,24 @@ impl Acquired {
     /// A grant, with a fencing token if the acquire asked for one.
     #[must_use]
     pub const fn granted(fence: Option<FencingToken>) -> Self {
-        Self::Granted { fence, permit: 0 }
+        Self::Granted { fence, permit: 0, free_permits: None }
     }
 
     /// A grant of one of the key's [permits](Key::permits), which are counted from 0.
     #[must_use]
     pub const fn granted_permit(permit: usize) -> Self {
-        Self::Granted { fence: None, permit }
+        Self::Granted { fence: None, permit, free_permits: None }
+    }
+
+    /// Adds to a grant how many permits are still free. A refusal stays as it is.
+    ///
+    /// Without this hint, the waiters of one runtime acquire one permit per round trip.
+    #[must_use]
+    pub fn with_free_permits(mut self, free: usize) -> Self {
+        if let Self::Granted { free_permits, .. } = &mut self {
+            *free_permits = Some(free);
+        }
+        self
     }
 
     /// A refusal, with what is left of the holder's lease; `None` if the key has no expiry, or the server was
@@ -78,6 +92,22 @@ impl Acquired {
                 Self::Busy { remaining, holder: Some(Box::new(held_by.with_remaining(remaining))) }
             }
             Self::Granted { .. } => self,
+        }
+    }
+}
+
+impl PartialEq for Acquired {
+    fn eq(&self, other: &Self) -> bool {
+        match (self, other) {
+            (
+                Self::Granted { fence, permit, .. },
+                Self::Granted { fence: other_fence, permit: other_permit, .. },
+            ) => fence == other_fence && permit == other_permit,
+            (
+                Self::Busy { remaining, holder },
+                Self::Busy { remaining: other_remaining, holder: other_holder },
+            ) => remaining == other_remaining && holder == other_holder,
+            _ => false,
         }
     }
 }
@@ -559,13 +589,24 @@ pub struct HandOver {
     pub(crate) left_at: Option<Moment>,
     /// How often in a row the lease has passed between tasks of one runtime, without the store.
     pub(crate) local_hand_overs: u8,
+    /// How many permits were still free at the grant, if the store reported it.
+    pub(crate) free_permits: Option<u8>,
 }
 
 impl HandOver {
     /// A lease without a fencing token that lasts this long from a moment that is not later than its grant.
     #[must_use]
     pub const fn new(since: Moment, lasts: Duration) -> Self {
-        Self { fence: None, permit: 0, since, lasts, claim_within: None, left_at: None, local_hand_overs: 0 }
+        Self {
+            fence: None,
+            permit: 0,
+            since,
+            lasts,
+            claim_within: None,
+            left_at: None,
+            local_hand_overs: 0,
+            free_permits: None,
+        }
     }
 
     /// Sets how long after `since` the store waits for the waiter's [claim](crate::Store::confirm_hand_over).

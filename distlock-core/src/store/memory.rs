@@ -236,7 +236,7 @@ impl Visit<'_> {
         if let Some(&Lease { fence, permit, .. }) =
             self.entry.leases.iter().find(|lease| lease.owner == owner)
         {
-            return Acquired::Granted { fence, permit };
+            return Acquired::Granted { fence, permit, free_permits: None };
         }
         let Some(permit) = self.free_permit() else {
             let holder = self.holder(0).map(Box::new);
@@ -245,7 +245,7 @@ impl Visit<'_> {
         let fence =
             fenced.then(|| FencingToken::draw(self.fences.last, self.fences.clock.micros(), proposal));
         self.grant(permit, owner, ttl, fence);
-        Acquired::Granted { fence, permit }
+        Acquired::Granted { fence, permit, free_permits: None }
     }
 
     fn grant(&mut self, permit: usize, owner: OwnerToken, ttl: Duration, fence: Option<FencingToken>) {

@@ -343,6 +343,10 @@ impl Link {
             [Value::Int(1), ref permit] if self.key.permits() > 1 => {
                 (Standing::Holds, Acquired::granted_permit(self.read(permit.clone())?))
             }
+            [Value::Int(1), ref permit, ref free] if self.key.permits() > 1 => {
+                let granted = Acquired::granted_permit(self.read(permit.clone())?);
+                (Standing::Holds, granted.with_free_permits(self.read(free.clone())?))
+            }
             [Value::Int(1), Value::Int(token)] => (Standing::Holds, with_token(token.try_into().ok())?),
             [Value::Int(kind @ (2 | 3))] => (standing(kind), Acquired::busy(Some(LEFT_TO_OTHERS))),
             [Value::Int(kind @ 2..=4), Value::Int(pttl), Value::BulkString(ref holder)] => {

@@ -318,7 +318,7 @@ impl Waiters {
         // What comes over another connection may be older than the latest answer. The channel is compared under the lock
         // that reads `asked`, which another thread may set at any time.
         let since = left_at.or(waiter.asked).filter(|_| *waiter.channel == *channel);
-        if let (Some(since), &Acquired::Granted { fence, permit }) = (since, granted) {
+        if let (Some(since), &Acquired::Granted { fence, permit, .. }) = (since, granted) {
             waiter.state =
                 State::Told(HandOver { fence, permit, left_at, ..HandOver::new(since, waiter.ttl) });
         }
@@ -328,7 +328,7 @@ impl Waiters {
     /// Reads a message that came over a channel.
     pub(super) fn message(&self, channel: &str, data: &[Value]) {
         let Some((fence, owner, key)) = parse(data) else { return };
-        let granted = Acquired::Granted { fence, permit: RedisKey::permit_in(key) };
+        let granted = Acquired::Granted { fence, permit: RedisKey::permit_in(key), free_permits: None };
         self.tell(channel, || RedisKey::parse_lock(key), &owner, &granted, None);
     }
 

@@ -8,6 +8,7 @@
 -- Answers 0: there was nothing to end, and an owner that asks beside it was left alone.
 --         1: the asking owner has the lock; or, if none asks, what was to end has ended.
 --         {1, number}: the same, with its fencing token, or its permit if that is not the first one.
+--         {1, permit, free}: it has just been given this permit of a semaphore, and so many others are free.
 --         {WAITS, PTTL, holder}: it is in the queue. It asks again after 1.2 s, or when the lease would lapse, unless it is
 --                                told before.
 --         {REQUEUED, PTTL, holder}: the same, but an earlier entry of the owner was gone. That entry may have been
@@ -39,6 +40,7 @@ waited = tonumber(waited)
 -- Each permit has a lock of its own. `lock` is the place of the one which the owner that ends or asks has, or else of the
 -- first free one, or else of the first.
 local lock, holder, is_marked, is_owners
+local free_permits = 0
 for at = #KEYS, 5, -1 do
   local place = at > 5 and at or 1
   local value = place == 1 and first_value or redis.call('GET', KEYS[place])
@@ -49,6 +51,9 @@ for at = #KEYS, 5, -1 do
     lock, holder, is_marked = place, owner, mark
   end
   if is_owners then break end
+  if not value then
+    free_permits = free_permits + 1
+  end
 end
 local permit = lock > 1 and lock - 5
 
@@ -148,8 +153,10 @@ elseif not holder and note and (ended or waited < NEWCOMER) then
   return POLLS
 elseif not holder then
   local token, failure = give(asker, waited, ttl, lasts, first)
-  local number = token or permit
-  return failure and (ended and POLLS or failure) or number and {1, number + 0} or 1
+  if KEYS[6] then
+    return {1, permit or 0, free_permits - 1}
+  end
+  return failure and (ended and POLLS or failure) or token and {1, token + 0} or 1
 elseif not has_queue then
   return {POLLS, redis.call('PTTL', KEYS[lock]), holder}
 end

@@ -1,0 +1,127 @@
+//! Free permits are granted concurrently, and a full semaphore costs the server no more than one waiter.
+
+use std::time::{Duration, Instant};
+
+use distlock::{LockError, LockGuard, LockManager, LockRequest};
+use futures_util::future::{join, join_all};
+use test_support::{DelayingProxy, Delays, Proxy, RedisServer, eventually, in_time};
+use tokio::{task::JoinSet, time::sleep};
+
+use crate::{SECOND, SOON, manager, own_questions, queue_has, scripts, wait_for};
+
+/// A TTL so long that no renewal adds to the count of scripts.
+const NO_RENEWALS: Duration = Duration::from_secs(600);
+
+fn semaphore(locks: &LockManager, permits: usize) -> LockRequest {
+    locks.lock("k").permits(permits)
+}
+
+async fn take(locks: &LockManager, count: usize, permits: usize) -> Vec<LockGuard> {
+    let guards = join_all((0..count).map(|_| semaphore(locks, permits).ttl(NO_RENEWALS).acquire())).await;
+    guards.into_iter().map(Result::unwrap).collect()
+}
+
+async fn held_permits(server: &RedisServer) -> usize {
+    server.keys().await.iter().filter(|key| !key.contains("\u{1f}w")).count()
+}
+
+/// Delivers the replies that the proxy holds back, then the requests that they cause, and holds replies back again.
+async fn one_round_trip(proxy: &Proxy) {
+    let before = proxy.requests_held_back().len();
+    proxy.let_requests_flow(false);
+    proxy.let_replies_flow(true);
+    eventually(SOON, async || proxy.requests_held_back().len() > before).await;
+    proxy.let_replies_flow(false);
+    proxy.let_requests_flow(true);
+}
+
+#[tokio::test]
+async fn all_free_permits_are_taken_in_the_second_round_trip() {
+    let server = RedisServer::start();
+    let proxy = Proxy::to(server.port()).await;
+    let locks = manager(proxy.url() + "?response_timeout=1m").await;
+    // The first wait also subscribes, which has a separate reply.
+    semaphore(&locks, 64).wait(SOON).run(async {}).await.unwrap();
+    proxy.let_replies_flow(false);
+    let _calls: JoinSet<_> = (0..64).map(|_| semaphore(&locks, 64).wait_forever().acquire()).collect();
+    eventually(SOON, async || held_permits(&server).await > 0).await;
+    one_round_trip(&proxy).await;
+    eventually(SOON, async || held_permits(&server).await == 64).await;
+}
+
+#[tokio::test]
+async fn permits_that_are_released_together_are_all_taken_by_a_distant_crowd() {
+    let server = RedisServer::start();
+    let round_trip = Duration::from_millis(200);
+    let proxy = DelayingProxy::to(server.port(), Delays { round_trip, ..Delays::default() }).await;
+    let holder = manager(server.url()).await;
+    let distant = manager(proxy.url() + "?connect_timeout=1m&response_timeout=1m").await;
+    let held = take(&holder, 64, 64).await;
+    let waiters: Vec<_> = (0..200).map(|_| wait_for(semaphore(&distant, 64))).collect();
+    queue_has(&server, 1).await;
+    join_all(held.into_iter().map(LockGuard::release)).await;
+    // One permit per round trip would take 13 s.
+    eventually(SOON, async || waiters[..64].iter().all(tokio::task::JoinHandle::is_finished)).await;
+    queue_has(&server, 1).await;
+}
+
+#[tokio::test]
+async fn ten_thousand_waiters_for_a_full_semaphore_poll_as_often_as_one() {
+    let server = RedisServer::start();
+    let (holder, waiting) = (manager(server.url()).await, manager(server.url()).await);
+    let mut held = take(&holder, 63, 64).await;
+    let (before, since) = (scripts(&server).await, Instant::now());
+    let _waiters: Vec<_> = (0..10_000).map(|_| wait_for(semaphore(&waiting, 64))).collect();
+    queue_has(&server, 1).await;
+    held.remove(0).release().await.unwrap();
+    sleep(SECOND * 2).await;
+    // The grant of the free permit, the release, a request after each of the two, and one subscription check.
+    let sent = scripts(&server).await - before;
+    assert!(sent <= 5 + own_questions(since), "{sent} scripts");
+}
+
+#[tokio::test]
+async fn a_call_without_wait_gets_a_permit_unless_all_are_taken_or_promised() {
+    let server = RedisServer::start();
+    let locks = manager(server.url()).await;
+    for (taken, waiting, is_granted) in
+        [(0, 1, true), (0, 4, true), (0, 5, false), (2, 2, true), (3, 2, false)]
+    {
+        let held = take(&locks, taken, 5).await;
+        let waiters = join_all((0..waiting).map(|_| semaphore(&locks, 5).wait(SOON).acquire()));
+        let (waiters, newcomer) = in_time(SOON * 2, join(waiters, semaphore(&locks, 5).acquire())).await;
+        assert!(waiters.iter().all(Result::is_ok), "{taken} taken, {waiting} waiting: {waiters:?}");
+        match &newcomer {
+            Ok(_) if is_granted => {}
+            Err(LockError::Busy { .. }) if !is_granted => {}
+            _ => panic!("{taken} taken, {waiting} waiting: {newcomer:?}"),
+        }
+        drop((held, waiters, newcomer));
+        eventually(SOON, async || server.keys().await.is_empty()).await;
+    }
+}
+
+/// Another process takes the permits that were reported free, so several calls of one runtime join the queue.
+#[tokio::test]
+async fn calls_that_lose_the_race_for_free_permits_keep_their_order_and_leave_nothing_behind() {
+    let server = RedisServer::start();
+    let proxy = Proxy::to(server.port()).await;
+    let (locks, rival) = (manager(proxy.url() + "?response_timeout=1m").await, manager(server.url()).await);
+    proxy.let_replies_flow(false);
+    let mut waiters = Vec::new();
+    for _ in 0..8 {
+        waiters.push(wait_for(semaphore(&locks, 5)));
+        sleep(Duration::from_millis(50)).await;
+    }
+    let mut held = take(&rival, 4, 5).await;
+    proxy.let_replies_flow(true);
+    queue_has(&server, 4).await;
+    waiters.remove(2).abort();
+    queue_has(&server, 3).await;
+    for waiter in waiters {
+        held.push(crate::gets(waiter).await);
+        held.remove(0).release().await.unwrap();
+    }
+    drop(held);
+    eventually(SOON, async || server.keys().await.is_empty()).await;
+}
