@@ -49,7 +49,9 @@ impl OwnerToken {
     pub(crate) fn stand_in(&self) -> Self {
         let mut bytes = self.uuid.into_bytes();
         // After the date, the version and the variant.
-        bytes[9..].iter_mut().for_each(|byte| *byte = !*byte);
+        bytes[9..12].iter_mut().for_each(|byte| *byte = !*byte);
+        // By these zeros, `queue.lua` recognises a permit that nobody will release.
+        bytes[12..].fill(0);
         Self { uuid: Uuid::from_bytes(bytes), label: self.label }
     }
 

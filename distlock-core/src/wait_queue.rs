@@ -120,8 +120,7 @@ pub(crate) struct QueueState {
     pub(crate) retry: Option<(Instant, Backoff)>,
     /// A contender of this queue was queued or registered at the store.
     pub(crate) was_queued: bool,
-    /// A task of this runtime was granted the key while others waited, and has not released it. A key that is
-    /// kept for `at_least` counts as held.
+    /// A task of this runtime was granted the key while others waited, and has not released it.
     pub(crate) held_here: bool,
     /// The contender, while a release of this runtime may name it to the store.
     pub(crate) next: Option<NextWaiter>,
@@ -288,9 +287,9 @@ impl WaitQueue {
         true
     }
 
-    /// Makes the contender ask the store. Called when a task of another runtime releases a lease of this
-    /// runtime: that release does not name the contender.
-    pub(crate) fn note_released_elsewhere(&self) {
+    /// Makes the contender send its own request, because this runtime's lease ends without a release that names the
+    /// contender: another runtime releases it, or it is kept for `at_least`.
+    pub(crate) fn cancel_hand_over(&self) {
         if std::mem::replace(&mut self.state.lock().held_here, false) {
             self.wake.notify_one();
         }

@@ -13,6 +13,7 @@ use tokio::task::{JoinError, JoinHandle};
 #[path = "../altered_store/mod.rs"]
 mod altered_store;
 mod aof;
+mod at_least;
 mod bounds;
 mod broken_connections;
 mod broken_locks;

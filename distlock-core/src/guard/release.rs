@@ -152,7 +152,7 @@ impl LockGuard {
         if self.keeper.is_of_this_runtime() {
             return Some(queue);
         }
-        queue.note_released_elsewhere();
+        queue.cancel_hand_over();
         None
     }
 }

@@ -102,6 +102,9 @@ impl Shared {
     ) -> StoreFuture<bool> {
         let rest = keep_until.map(|until| until.saturating_duration_since(Instant::now()));
         if let Some(rest) = rest.filter(|rest| *rest >= WORTH_KEEPING) {
+            if let Some(queue) = queue {
+                queue.cancel_hand_over();
+            }
             return self.store.keep_taken(key, owner, rest);
         }
         match queue.and_then(WaitQueue::take_next) {

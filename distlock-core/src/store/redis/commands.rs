@@ -20,6 +20,9 @@ use crate::{
 /// How many calls after a refused one expect a refusal, too, whatever their keys are.
 const MORE_REFUSALS: u32 = 8;
 
+/// A script's reply that the lock was the owner's, and that its waiters should hear of the change.
+pub(super) const OWNED_WITH_WAITERS: i64 = 2;
+
 /// What an owner asks for.
 #[derive(Clone, Copy)]
 pub(super) struct Wish {
@@ -194,7 +197,13 @@ impl Link {
     /// nobody is has it for that long.
     pub(super) async fn release_alone(self, owner: OwnerToken, keep: Option<Duration>) -> Result<bool> {
         let args = (Text(owner), keep.map(|keep| (Text(owner.stand_in()), millis(keep))));
-        let by_script = owned(self.script(Script::Release, &[self.lock()], args).await);
+        let reply = self.script(Script::Release, &[self.lock()], args).await;
+        // The waiters of a semaphore mark only one of its permits.
+        let may_have_waiters = matches!(reply, Ok(OWNED_WITH_WAITERS)) || self.key.permits() > 1;
+        let by_script = owned(reply);
+        if keep.is_some() && may_have_waiters && by_script.is_ok() {
+            Box::pin(self.wake_waiters()).await;
+        }
         if !is_refused(&by_script) {
             return by_script;
         }
@@ -283,8 +292,8 @@ pub(super) fn remaining(pttl: i64) -> Option<Duration> {
 fn owned(answer: Result<i64>) -> Result<bool> {
     match answer {
         Ok(0) => Ok(false),
-        Ok(1) => Ok(true),
-        Ok(_) => Err(nonsense("renewals, releases and raises answer 0 or 1")),
+        Ok(1 | OWNED_WITH_WAITERS) => Ok(true),
+        Ok(_) => Err(nonsense("a renewal or release script returns 0, 1 or 2")),
         Err(error) => not_of_another_type(error),
     }
 }

@@ -317,6 +317,14 @@ impl Link {
         ended.map(|ended| ended.is_some()).or_else(not_of_another_type)
     }
 
+    /// Tells the key's waiters to send their requests again. A failure is ignored, because they also poll.
+    pub(super) async fn wake_waiters(&self) {
+        if self.has_queue() {
+            let _: Result<Value> =
+                self.script(Script::Wake, &[RedisKey::waiters(&self.key)], &[""; 0][..]).await;
+        }
+    }
+
     /// The entry of an owner that has waited for so long.
     fn entry(&self, Wish { owner, ttl, fenced }: Wish, waited: Duration, channel: &str) -> String {
         let lasts = if fenced { self.counter_lasts(ttl) } else { 0 };

@@ -3,7 +3,7 @@
 use std::{
     sync::{
         LazyLock,
-        atomic::{AtomicU8, Ordering},
+        atomic::{AtomicU8, AtomicU16, Ordering},
     },
     time::Duration,
 };
@@ -23,10 +23,11 @@ pub(super) enum Script {
     RaiseFence,
     TakeAgain,
     BreakLock,
+    Wake,
 }
 
 /// The code of each script, and the hash under which a server keeps it. Comments are not sent.
-static TEXTS: LazyLock<[(String, String); 8]> = LazyLock::new(|| {
+static TEXTS: LazyLock<[(String, String); 9]> = LazyLock::new(|| {
     let (draw, owner) = (include_str!("lua/draw.lua"), include_str!("lua/owner.lua"));
     let not_the_owners = include_str!("lua/not_the_owners.lua");
     let sources: [&[&str]; _] = [
@@ -38,6 +39,7 @@ static TEXTS: LazyLock<[(String, String); 8]> = LazyLock::new(|| {
         &[owner, include_str!("lua/raise_fence.lua")],
         &[owner, include_str!("lua/take_again.lua")],
         &[include_str!("lua/break_lock.lua")],
+        &[include_str!("lua/wake.lua")],
     ];
     sources.map(|parts| {
         let is_code = |line: &&str| !line.trim_start().starts_with("--");
@@ -64,7 +66,7 @@ pub(super) const DELETES: [&str; 2] = ["DELIFEQ", "DELEX"];
 #[derive(Default)]
 pub(super) struct Abilities {
     /// One bit for each script that the server has run.
-    scripts: AtomicU8,
+    scripts: AtomicU16,
     /// The place of the server's command in [`DELETES`], counted from 1, or 0 for none.
     deletes: AtomicU8,
 }

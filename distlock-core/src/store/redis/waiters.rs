@@ -327,7 +327,12 @@ impl Waiters {
 
     /// Reads a message that came over a channel.
     pub(super) fn message(&self, channel: &str, data: &[Value]) {
-        let Some((fence, owner, key)) = parse(data) else { return };
+        let [_channel, Value::BulkString(text)] = data else { return };
+        let Ok(text) = std::str::from_utf8(text) else { return };
+        if let Some(owner) = text.strip_prefix("wake ").and_then(OwnerToken::parse) {
+            return self.must_ask(&owner);
+        }
+        let Some((fence, owner, key)) = parse_hand_over(text) else { return };
         let granted = Acquired::Granted { fence, permit: RedisKey::permit_in(key), free_permits: None };
         self.tell(channel, || RedisKey::parse_lock(key), &owner, &granted, None);
     }
@@ -390,9 +395,8 @@ impl Waiters {
 }
 
 /// Reads a hand-over, as `queue.lua` publishes it: the fencing token, the owner and the lock's name.
-fn parse(data: &[Value]) -> Option<(Option<FencingToken>, OwnerToken, &str)> {
-    let [_channel, Value::BulkString(text)] = data else { return None };
-    let (fence, rest) = std::str::from_utf8(text).ok()?.split_once(' ')?;
+fn parse_hand_over(text: &str) -> Option<(Option<FencingToken>, OwnerToken, &str)> {
+    let (fence, rest) = text.split_once(' ')?;
     // An owner is two words: its token and its label.
     let (space_at, _) = rest.match_indices(' ').nth(1)?;
     Some((

@@ -40,7 +40,7 @@ waited = tonumber(waited)
 -- Each permit has a lock of its own. `lock` is the place of the one which the owner that ends or asks has, or else of the
 -- first free one, or else of the first.
 local lock, holder, is_marked, is_owners
-local free_permits = 0
+local free_permits, kept_permits = 0, {}
 for at = #KEYS, 5, -1 do
   local place = at > 5 and at or 1
   local value = place == 1 and first_value or redis.call('GET', KEYS[place])
@@ -53,6 +53,9 @@ for at = #KEYS, 5, -1 do
   if is_owners then break end
   if not value then
     free_permits = free_permits + 1
+  elseif at > 5 and asker and string.sub(value, 29, 36) == '00000000' then
+    -- `at_least` keeps this permit. It will expire without a release.
+    kept_permits[#kept_permits + 1] = at
   end
 end
 local permit = lock > 1 and lock - 5
@@ -189,6 +192,9 @@ end
 
 -- If one permit had lapsed, another one may be free, too: the owner asks again at once.
 local remaining = was_free and KEYS[6] and 0 or redis.call('PTTL', KEYS[lock])
+for _, kept in ipairs(kept_permits) do
+  remaining = math.min(remaining, redis.call('PTTL', KEYS[kept]))
+end
 if ARGV[3] and left ~= #ARGV - 2 then
   return {REQUEUED, remaining, holder}
 end
