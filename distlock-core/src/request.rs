@@ -13,7 +13,7 @@ use crate::{
     clock::Moment,
     error::LockError,
     events::AcquireReport,
-    guard::{LockGuard, call_chain, once},
+    guard::{LockGuard, call_chain},
     key::{Key, NO_TEMPLATE},
     limits::MOST_KEYS,
     manager::LockManager,
@@ -522,9 +522,7 @@ impl LockRequest {
             return Box::pin(call.acquire_all(keys)).await;
         }
         if self.options.once.is_some() {
-            call.admit().map_err(|error| error.for_key(&self.name))?;
-            Box::pin(once::refuse_done(&*keeper.shared.store, &key)).await?;
-            call.reached_key = Moment::now();
+            return Box::pin(call.acquire_unless_done()).await;
         }
         call.acquire(self.options.wait).await
     }

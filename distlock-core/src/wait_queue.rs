@@ -34,7 +34,7 @@ use std::{
 };
 
 use tokio::{
-    sync::{Notify, Semaphore},
+    sync::{Mutex as AsyncMutex, Notify, Semaphore},
     time::Instant,
 };
 
@@ -45,7 +45,7 @@ use crate::{
     key::Key,
     lease::{Lease, Owner},
     seam::{self, Counted, HashMap},
-    store::{HandOver, NextWaiter},
+    store::{Done, HandOver, NextWaiter},
     sync::Mutex,
     token::OwnerToken,
 };
@@ -88,6 +88,12 @@ pub(crate) struct WaitQueue {
     /// Notified when a lease was left to the contender, or when it has to ask the store even if it is queued
     /// there.
     pub(crate) wake: Notify,
+    /// Notified when the key's work may have been completed: a contender got a reply or a grant, or a holder of this
+    /// runtime recorded the completion.
+    pub(crate) activity: Notify,
+    /// The latest completion record that was read, and when the read began. The waiter with `once` that holds this mutex
+    /// reads for the others.
+    pub(crate) completion: AsyncMutex<Option<Box<(Done, Instant)>>>,
     pub(crate) state: Mutex<QueueState>,
     _counted: Counted<{ seam::WAIT_QUEUES }>,
 }
@@ -100,6 +106,8 @@ impl Default for WaitQueue {
             turns: Semaphore::new(0),
             released: Notify::new(),
             wake: Notify::new(),
+            activity: Notify::new(),
+            completion: AsyncMutex::default(),
             state: Mutex::default(),
             _counted: Counted::default(),
         }
@@ -301,6 +309,7 @@ impl WaitQueue {
         if is_alone {
             return;
         }
+        self.activity.notify_one();
         let mut state = self.state.lock();
         // Another permit may be free.
         (state.held_here, state.next, state.retry) = (lease.key.permits() == 1, None, None);

@@ -17,6 +17,7 @@ mod at_least;
 mod bounds;
 mod broken_connections;
 mod broken_locks;
+mod completed_work;
 mod cost;
 mod fenced_hand_over;
 mod foreign_libraries;

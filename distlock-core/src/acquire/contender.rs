@@ -262,6 +262,7 @@ impl<'a> Contender<'a> {
         if let Ok(lease) = answer {
             return self.place.queue().note_granted(lease);
         }
+        self.place.queue().activity.notify_one();
         let (heard, mut state) = (Instant::now(), self.place.state());
         state.schedule_retry(asked);
         self.place.queue().end_spare_turns(&mut state);

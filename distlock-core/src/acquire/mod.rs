@@ -2,6 +2,7 @@
 //!
 //! - [`Call::ask`] is one question, which the keeper finishes even if its caller goes away.
 //! - [`contender`] is a call that waits. One waiter of a key in a runtime asks the store.
+//! - [`once`] ends a wait as soon as the work is completed.
 //! - [`several`] acquires several keys for one call.
 //!
 //! A call without `wait` asks once. A call with `wait` joins its runtime's queue for the key. The call whose
@@ -43,6 +44,7 @@ use crate::{
 };
 
 mod contender;
+mod once;
 mod several;
 
 /// For how long a call that waits tries again if grants come too late. A host or a server that stood still

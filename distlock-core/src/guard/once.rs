@@ -29,11 +29,16 @@ pub(crate) async fn refuse_done(store: &dyn Store, key: &Key) -> Result<(), Lock
 /// # Errors
 /// [`LockError::AlreadyDone`] if the key's work is done.
 fn undone(key: &Key, answer: Result<Option<Done>, StoreError>) -> Result<(), LockError> {
-    let Some(Done { holder, result }) = answer.map_err(|error| error.for_key(key.name()))? else {
-        return Ok(());
-    };
+    match answer.map_err(|error| error.for_key(key.name()))? {
+        Some(done) => Err(already_done(key, done)),
+        None => Ok(()),
+    }
+}
+
+/// Reports that a call found the key's completion record, and returns the call's error.
+pub(crate) fn already_done(key: &Key, Done { holder, result }: Done) -> LockError {
     events::already_done(key);
-    Err(LockError::AlreadyDone { key: key.name().to_owned(), holder: Box::new(holder), reason: None, result })
+    LockError::AlreadyDone { key: key.name().to_owned(), holder: Box::new(holder), reason: None, result }
 }
 
 impl LockGuard {
@@ -82,6 +87,9 @@ impl LockGuard {
         };
         let panicked = |_| Err(StoreError::panicked().for_key(key.name()));
         let marked = AssertUnwindSafe(marked).catch_unwind().await.unwrap_or_else(panicked);
+        if let Some(queue) = self.keeper.wait_queues.find(key) {
+            queue.activity.notify_one();
+        }
         marked.inspect_err(|error| events::not_marked(key, error))
     }
 

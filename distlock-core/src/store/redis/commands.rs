@@ -158,8 +158,11 @@ impl Link {
         let keys = [self.lock(), RedisKey::broken_owners(&self.key), RedisKey::done(&self.key)];
         // Only a node of a quorum knows of broken owners.
         let named = if note.is_some() { 3 } else { 1 + usize::from(self.store.is_quorum_node()) };
-        let by_script =
-            owned(self.script(Script::Renew, &keys[..named], (Text(owner), millis(ttl), &note)).await);
+        let reply = self.script(Script::Renew, &keys[..named], (Text(owner), millis(ttl), &note)).await;
+        if let Ok(OWNED_WITH_WAITERS) = reply {
+            Box::pin(self.wake_waiters()).await;
+        }
+        let by_script = owned(reply);
         if !is_refused(&by_script) {
             return by_script;
         }

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use super::{
     channel::Listeners,
     check::Gate,
+    commands::OWNED_WITH_WAITERS,
     connect::{single::Connections, wire::Connection},
     errors::{Denial, breaks_connection, classify, name_denied},
     keys::RedisKey,
@@ -269,7 +270,7 @@ impl Link {
 
 /// Whether a command that has a condition has written.
 pub(super) fn has_written(answer: &Value) -> bool {
-    matches!(answer, Value::Okay | Value::Int(1))
+    matches!(answer, Value::Okay | Value::Int(1 | OWNED_WITH_WAITERS))
 }
 
 /// Whether the server does not have or allow what it was asked for.

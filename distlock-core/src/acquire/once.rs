@@ -1,0 +1,76 @@
+//! A call with `once` waits for two things: the key, and the key's completion record.
+//!
+//! Taking the key in turn only to read the record would cost two round trips per waiter, and would leave the waiters
+//! behind any call without `once`. So one waiter per runtime reads the record whenever something happens to the key,
+//! and the others share what it finds. The store wakes each runtime's contender when the record is stored.
+
+use std::future::pending;
+
+use tokio::time::Instant;
+
+use super::Call;
+use crate::{
+    clock::Moment,
+    error::LockError,
+    guard::{
+        LockGuard,
+        once::{already_done, refuse_done},
+    },
+    options::Wait,
+    store::{Done, retry::send_with_retries},
+};
+
+impl Call<'_> {
+    /// Acquires the key, unless its work is completed before or during the wait.
+    ///
+    /// The caller must check for the record again after a grant.
+    pub(crate) async fn acquire_unless_done(&mut self) -> Result<LockGuard, LockError> {
+        let (store, wait) = (&*self.keeper.shared.store, self.options.wait);
+        self.admit().map_err(|error| error.for_key(self.key.name()))?;
+        refuse_done(store, self.key).await?;
+        self.reached_key = Moment::now();
+        if wait == Wait::No {
+            return self.acquire(wait).await;
+        }
+        let acquired = tokio::select! {
+            // The acquire goes first, because it joins the queue that the other branch listens to.
+            biased;
+            acquired = self.acquire(wait) => acquired,
+            done = self.wait_for_completion() => return Err(already_done(self.key, done)),
+        };
+        if let Err(LockError::Busy { .. }) = acquired {
+            // The notification may have been lost, and older versions send none.
+            refuse_done(store, self.key).await?;
+        }
+        acquired
+    }
+
+    /// Returns the key's completion record as soon as a waiter of this runtime has read one.
+    async fn wait_for_completion(&self) -> Done {
+        let Some(queue) = self.keeper.wait_queues.find(self.key) else { return pending().await };
+        // A call that has waited for its turn as the reader reads at once, because the previous reader may have been
+        // cancelled after it took a notification.
+        let (mut completion, mut must_read) = match queue.completion.try_lock() {
+            Ok(completion) => (completion, false),
+            Err(_) => (queue.completion.lock().await, true),
+        };
+        match completion.as_deref() {
+            Some((done, read_at)) if *read_at > self.began => return done.clone(),
+            // That record may have expired before this call began.
+            Some(_) => must_read = true,
+            None => {}
+        }
+        loop {
+            if !must_read {
+                queue.activity.notified().await;
+            }
+            must_read = false;
+            let read_at = Instant::now();
+            // The acquire reports store errors. This read is repeated after the contender's next request.
+            if let Ok(Some(done)) = send_with_retries(|| self.keeper.shared.store.done(self.key)).await {
+                *completion = Some(Box::new((done.clone(), read_at)));
+                return done;
+            }
+        }
+    }
+}
