@@ -10,6 +10,8 @@
 //! with a fencing token is not used if that renewal is confirmed a ttl or more after the grant's date.
 //!
 //! # What is claimed
+//! The sound variants have every rule of the protocol, as the library does. Each unsound variant drops a rule.
+//!
 //! In every state:
 //! - **exclusive**: while a caller believes in its lease, the server has the lock for it. So no two do.
 //! - **fenced**: no other owner has got a later fencing token than a caller which believes in its lease.
@@ -49,10 +51,6 @@
 //! - Memory that is full, permits, `fair = false`, replicas, clusters, and the older version's own queue.
 //! - The order of arrival, apart from an owner's own questions. Only waiting times depend on it.
 //! - Chance: where callers poll, the next to get the lock is one that has waited.
-//!
-//! # Where the library does less
-//! It lacks `RepeatNamesEntries` and `NamedIsInDoubt`, and `HolderNamesItsEntries` after a poll. So when a
-//! connection breaks, a lock may stay for one ttl with an owner that has gone.
 
 mod callers;
 mod calm;
