@@ -116,24 +116,50 @@ on_versions() {
     }
 }
 
+# build_old COMMIT CARGO_ARGUMENTS..
+# Builds today's programs of tests/crates/upgrade with the distlock of that commit, into target/upgrade/COMMIT/bin.
+build_old() {
+    local commit=$1 crate=tests/crates/upgrade
+    local tree=target/upgrade/$commit build=target/upgrade/build
+    shift
+    if [ -d "$tree/bin" ] && diff -rq --exclude tests "$crate" "$tree/$crate" >/dev/null; then
+        return
+    fi
+    rm -rf "$tree"
+    mkdir -p "$tree"
+    # The commits share a build directory, so that dependencies are compiled once. Cargo tells their sources apart only by
+    # modification time, so `-m` is needed: without it, cargo would reuse the other commit's distlock.
+    git archive "$commit" | tar -xm -C "$tree"
+    rm -rf "${tree:?}/$crate"
+    cp -R "$crate" "$tree/$crate"
+    cargo build -p upgrade --manifest-path "$tree/Cargo.toml" --target-dir "$build" "$@"
+    mkdir "$tree/bin"
+    find "$build/debug" -maxdepth 1 -type f -perm -u+x -exec mv {} "$tree/bin" \;
+}
+
 # The parts of `long`.
 long_soaks() { cargo test "${all[@]}" --test faults -- --ignored; }
 long_schedules() {
     cargo run --release -p faults -- simulate --seeds 2000
     cargo run --release -p faults -- simulate --seeds 2000 --mixed
     cargo run --release -p faults -- simulate --seeds 2000 --permits 2
+    cargo run --release -p faults -- simulate --seeds 2000 --replay
 }
 long_quorum() { cargo run --release -p faults -- quorum --seeds 1000; }
 long_model() { cargo run --release -p protocol-model; }
 long_command() { cargo test "${all[@]}" --test command nemesis -- --ignored; }
-# The released version beside this one: its locks in a program that is built once, in a tree of its own.
+# This version and each earlier one lock the same keys, as they do during a deployment.
 long_upgrade() {
-    local released=$PWD/target/released
-    mkdir -p "$released"
-    git archive 389a81c | tar -x -C "$released"
-    cp -Rp tests/crates/upgrade "$released/tests/crates/"
-    cargo build -p upgrade --manifest-path "$released/Cargo.toml" --target-dir "$released/target"
-    DISTLOCK_RELEASED=$released/target/debug/upgrade cargo test "${all[@]}" --test beside_released -- --ignored --nocapture
+    local old=$PWD/target/upgrade status=0
+    build_old 389a81c --bin upgrade
+    build_old a6d71e3 --bins --features distlock/replay
+    for commit in 389a81c a6d71e3; do
+        echo "alongside $commit"
+        DISTLOCK_RELEASED=$old/$commit/bin/upgrade \
+            cargo test "${all[@]}" --test beside_released -- --ignored --nocapture || status=1
+    done
+    DISTLOCK_RELEASED_SCRIPTED=$old/a6d71e3/bin/scripted cargo test "${all[@]}" --test shared_formats -- --ignored || status=1
+    return $status
 }
 # The messages to mistakes under the attribute, from the newest compiler that can be had.
 long_compiler() {

@@ -1,7 +1,7 @@
 //! Takes a key and a fenced key again and again until its input ends, and writes a line for each call: the key, when
 //! the call began, when it had the key and when no longer, and the fencing token.
 //!
-//! `./test.sh long upgrade` builds it with the released version, too, so it uses only what that version has.
+//! `./test.sh long upgrade` also builds it with 389a81c and a6d71e3, so it uses only what both versions have.
 
 use std::{error::Error, io::Read, time::Duration};
 

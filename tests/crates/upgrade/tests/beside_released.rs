@@ -1,6 +1,7 @@
 //! The released version and this one lock the same keys on one server, as they do during a deployment.
 //!
-//! `./test.sh long upgrade` builds the program of the released version, and names it in `DISTLOCK_RELEASED`.
+//! `./test.sh long upgrade` runs these tests once for each released version, and passes the path of that version's
+//! program in `DISTLOCK_RELEASED`.
 
 use std::{
     io::read_to_string,

@@ -1,0 +1,88 @@
+//! Makes the calls that its input lists, so that a test can choose their order across processes.
+//!
+//! A line `NAME KIND [NUMBER]` starts a call for the key `k`. Once the call has the lock, it prints
+//! `NAME holds PERMIT TOKEN` and keeps the lock until the line `NAME succeed` or `NAME fail`. Each call prints
+//! its outcome last.
+//!
+//! `./test.sh long upgrade` also builds this program with a6d71e3, so it uses only that version's interface.
+
+use std::{collections::HashMap, error::Error, time::Duration};
+
+use distlock::{FencingToken, LockError, LockGuard, LockManager, LockRequest, distributed_lock};
+use tokio::{
+    io::{AsyncBufReadExt, BufReader, stdin},
+    sync::oneshot,
+};
+
+const WINDOW: Duration = Duration::from_secs(3600);
+
+type Outcome = Result<String, Box<dyn Error + Send + Sync>>;
+
+struct Call {
+    name: String,
+    /// Receives whether the work succeeds.
+    succeeds: oneshot::Receiver<bool>,
+}
+
+impl Call {
+    async fn work(self, guard: &LockGuard) -> Outcome {
+        let token = guard.fencing_token().map_or(0, FencingToken::value);
+        println!("{} holds {} {token}", self.name, guard.permit());
+        if self.succeeds.await? { Ok(format!("result of {}", self.name)) } else { Err("failed".into()) }
+    }
+
+    async fn run(self, request: LockRequest) -> Outcome {
+        let guard = request.acquire().await?;
+        // A failure drops the guard, which records no completion.
+        let result = self.work(&guard).await?;
+        guard.release().await?;
+        Ok(result)
+    }
+}
+
+#[distributed_lock(key = "k", locks = locks, wait = forever, once = WINDOW, replay = "{amount}", guard = guard)]
+async fn pay(locks: &LockManager, amount: usize, call: Call) -> Outcome {
+    call.work(guard).await
+}
+
+async fn make_call(locks: LockManager, kind: String, number: usize, call: Call) {
+    let name = call.name.clone();
+    let request = locks.lock("k");
+    let outcome = match kind.as_str() {
+        "fenced" => call.run(request.fenced().wait_forever()).await,
+        "permits" => call.run(request.permits(number).wait_forever()).await,
+        "try-permits" => call.run(request.permits(number)).await,
+        "once" => call.run(request.once(WINDOW).wait_forever()).await,
+        "replay" => pay(&locks, number, call).await,
+        _ => Err(format!("unknown kind `{kind}`").into()),
+    };
+    // The versions may word their errors differently.
+    let outcome = outcome.unwrap_or_else(|error| match error.downcast_ref() {
+        Some(LockError::Busy { .. }) => "Busy".to_owned(),
+        Some(LockError::AlreadyDone { .. }) => "AlreadyDone".to_owned(),
+        Some(LockError::KeyReused { .. }) => "KeyReused".to_owned(),
+        _ => error.to_string(),
+    });
+    println!("{name} {outcome}");
+}
+
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn Error>> {
+    let url = std::env::args().nth(1).ok_or("the URL is missing")?;
+    let locks = LockManager::connect(&url).await?;
+    let mut calls: HashMap<String, oneshot::Sender<bool>> = HashMap::new();
+    let mut lines = BufReader::new(stdin()).lines();
+    while let Some(line) = lines.next_line().await? {
+        let mut words = line.split(' ').map(str::to_owned);
+        let (name, kind) = words.next().zip(words.next()).ok_or("a line needs a name and a kind")?;
+        if let Some(call) = calls.remove(&name) {
+            let _ = call.send(kind == "succeed");
+            continue;
+        }
+        let number = words.next().map_or(Ok(1), |word| word.parse())?;
+        let (sender, succeeds) = oneshot::channel();
+        calls.insert(name.clone(), sender);
+        tokio::spawn(make_call(locks.clone(), kind, number, Call { name, succeeds }));
+    }
+    Ok(())
+}
