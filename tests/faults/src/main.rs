@@ -38,23 +38,25 @@ fn main() -> ExitCode {
 
 /// Runs schedules of several processes and one server. `--once-broken` begins with those that once broke a
 /// promise. `--permits N` gives each key so many, and `--mixed` adds calls for several keys and leaders.
+/// `--replay` makes most calls use `once` and `replay`.
 /// `--scripts FILE` changes the scripts on the server as a patch of them says.
 fn simulate(mut options: Options) -> Outcome<bool> {
     let mut choice = Choice::read(&mut options, 1000)?;
     if options.flag("--once-broken") {
         choice.first = &ONCE_BROKEN;
     }
-    let kinds = match (options.number("--permits")?, options.flag("--mixed")) {
-        (Some(_), true) => return Err("several keys and leaders have no permits; leave out `--mixed`".into()),
-        (Some(permits), false) => Kinds::Permits(usize::try_from(permits)?),
-        (None, true) => Kinds::Mixed,
-        (None, false) => Kinds::Plain,
+    let kinds = match (options.number("--permits")?, options.flag("--mixed"), options.flag("--replay")) {
+        (None, false, false) => Kinds::Plain,
+        (Some(permits), false, false) => Kinds::Permits(usize::try_from(permits)?),
+        (None, true, false) => Kinds::Mixed,
+        (None, false, true) => Kinds::Replay,
+        _ => return Err("use only one of `--permits`, `--mixed` and `--replay`".into()),
     };
     if let Some(file) = options.value("--scripts")? {
         change_scripts(&fs::read_to_string(&file).map_err(|error| format!("{file}: {error}"))?);
     }
-    options
-        .end(&format!("`--once-broken`, `--permits N`, `--mixed`, `--scripts FILE`, {}", Choice::OPTIONS))?;
+    let known = "`--once-broken`, `--permits N`, `--mixed`, `--replay`, `--scripts FILE`";
+    options.end(&format!("{known}, {}", Choice::OPTIONS))?;
     let sums = run_all(&choice, |seed, in_words| schedule(seed, kinds, in_words));
     println!("{sums}");
     Ok(sums.failed.is_empty())

@@ -1,7 +1,10 @@
 //! The judge finds what it looks for, and accepts what is correct.
 
 use faults::{
-    judge::{Forgotten, Held, judge},
+    judge::{
+        Forgotten, Held, Term, judge, judge_terms,
+        once::{self, Run, Skip},
+    },
     simulate::{history::History, plan::Plan},
 };
 
@@ -68,4 +71,56 @@ fn a_write_that_undoes_another_is_noticed() {
     assert!(is_noticed([7, 7]));
     assert!(!is_noticed([7, 8]), "the resource refuses the first write");
     assert!(!is_noticed([8, 7]), "the resource refuses the second write");
+}
+
+#[test]
+fn terms_whose_tokens_do_not_rise_are_found() {
+    let found = |tokens: [u64; 2], forgotten: &[Forgotten]| {
+        let terms = [Term { token: tokens[1], started: 20 }, Term { token: tokens[0], started: 10 }];
+        judge_terms(0, &terms, forgotten).len()
+    };
+    assert_eq!([[1, 2], [2, 1], [1, 1], [0, 1]].map(|tokens| found(tokens, &[])), [0, 1, 1, 1]);
+    let loss = Forgotten { key: 0, from: 5, to: 6, noticed: 25 };
+    assert_eq!([[2, 1], [1, 1]].map(|tokens| found(tokens, &[loss])), [0, 1]);
+    assert_eq!(found([2, 1], &[Forgotten { noticed: 15, ..loss }]), 1);
+}
+
+/// A run that succeeds after 10, is confirmed after 20, and has a window of 100.
+fn run(started: u64) -> Run {
+    let (succeeded, confirmed) = (Some(started + 10), Some(started + 20));
+    Run { key: 0, id: started, started, succeeded, confirmed, window: 100 }
+}
+
+fn replay(run: u64, started: u64) -> Skip {
+    Skip { key: 0, started, returned: started + 5, replayed: Some(run) }
+}
+
+#[test]
+fn work_may_be_repeated_only_with_a_documented_reason() {
+    let found = |runs: [Run; 2], skips: &[Skip], lost: &[Forgotten]| once::judge(&runs, skips, lost).len();
+    assert_eq!(found([run(10), run(119)], &[], &[]), 1);
+    assert_eq!(found([run(10), run(120)], &[], &[]), 0, "the window has elapsed");
+    assert_eq!(found([run(10), Run { key: 1, ..run(50) }], &[], &[]), 0);
+
+    let unconfirmed = [Run { confirmed: None, ..run(10) }, run(50)];
+    assert_eq!(found(unconfirmed, &[], &[]), 0);
+    assert_eq!(found(unconfirmed, &[replay(10, 30)], &[]), 1, "the replay proves that it was stored");
+
+    let loss = |from| [Forgotten { key: 0, from, to: from, noticed: from + 5 }];
+    assert_eq!([0, 40, 60].map(|from| found([run(10), run(50)], &[], &loss(from))), [1, 0, 1]);
+}
+
+#[test]
+fn a_skip_needs_a_successful_run_and_a_replay_the_latest_result() {
+    let found = |runs: &[Run], skip: Skip| once::judge(runs, &[skip], &[]).len();
+    let already_done = Skip { replayed: None, ..replay(0, 30) };
+    assert_eq!(found(&[run(0)], already_done), 0);
+    assert_eq!(found(&[Run { succeeded: None, confirmed: None, ..run(0) }], already_done), 1);
+    assert_eq!(found(&[run(40)], already_done), 1);
+
+    assert_eq!(found(&[run(0)], replay(0, 30)), 0);
+    assert_eq!(found(&[run(0)], replay(7, 30)), 1, "no run has this result");
+    assert_eq!(found(&[run(0)], Skip { key: 1, ..replay(0, 30) }), 1);
+    assert_eq!(found(&[run(0), run(200)], replay(0, 230)), 1, "a newer result was stored");
+    assert_eq!(found(&[run(0), run(200)], replay(0, 215)), 0, "the call started before that was known");
 }

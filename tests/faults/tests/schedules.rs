@@ -5,7 +5,11 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use faults::{
     quorum::KINDS,
     schedules::Choice,
-    simulate::{ONCE_BROKEN, plan::Kinds, schedule},
+    simulate::{
+        ONCE_BROKEN,
+        plan::{Kinds, Plan},
+        play, schedule,
+    },
 };
 
 #[track_caller]
@@ -26,6 +30,15 @@ fn a_seed_replays_exactly() {
     for seed in 0..5 {
         assert_eq!(schedule(seed, Kinds::Mixed, true), schedule(seed, Kinds::Mixed, true), "seed {seed}");
     }
+}
+
+#[test]
+fn schedules_with_replay_do_replay_results() {
+    let replays = |seed| {
+        let history = play(&Plan::draw(seed).with(Kinds::Replay), false);
+        history.skips.iter().filter(|skip| skip.replayed.is_some()).count()
+    };
+    assert!((0..5).map(replays).sum::<usize>() >= 10);
 }
 
 #[test]

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+pub mod once;
+
 /// A lock as its holder had it. All times are of one clock, in any unit.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Held {
@@ -70,6 +72,35 @@ pub fn judge(held: &[Held], forgotten: &[Forgotten]) -> Vec<String> {
         held.sort_unstable_by_key(|one| one.token);
         let twice = held.windows(2).filter(|pair| pair[0].token == pair[1].token);
         found.extend(twice.map(|pair| format!("a token of two holders: {pair:?}")));
+    }
+    found
+}
+
+/// The start of a leader's term, while its lease was valid.
+#[derive(Clone, Copy, Debug)]
+pub struct Term {
+    /// The fencing token; 0 for none.
+    pub token: u64,
+    /// When the term started.
+    pub started: u64,
+}
+
+/// Returns each term of `key` whose token is missing, or not above that of the previous term.
+///
+/// A leader whose lease was forgotten may start its term after its successor, so that order is accepted.
+#[must_use]
+pub fn judge_terms(key: u64, terms: &[Term], forgotten: &[Forgotten]) -> Vec<String> {
+    let mut terms = terms.to_vec();
+    terms.sort_unstable_by_key(|term| term.started);
+    let (mut found, mut previous) = (Vec::new(), 0);
+    for term in terms {
+        let may_be_late = forgotten
+            .iter()
+            .any(|loss| loss.key == key && (loss.from..=loss.noticed).contains(&term.started));
+        if term.token == 0 || term.token == previous || (term.token < previous && !may_be_late) {
+            found.push(format!("a term whose token is not above {previous}: {term:?}"));
+        }
+        previous = term.token;
     }
     found
 }

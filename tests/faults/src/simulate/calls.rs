@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use distlock::distributed_lock;
 use distlock_core::{
     FencingToken, LockError, LockGuard, LockManager, LockRequest, LostReason, simulation::InLane,
 };
@@ -36,9 +37,8 @@ pub(crate) async fn make_calls(
             (network.lock().history.call_started(process, stays.then_some(lane), &call), key)
         };
         let noted = Noted { network: network.clone(), records: call.keys().map(start).collect() };
-        let request = request(&manager, &call);
         let (moves_after, dropped_after) = (call.moves_after, call.dropped_after);
-        let mut work = Box::pin(survived(make_call(noted.clone(), request, call)));
+        let mut work = Box::pin(survived(make_call(noted.clone(), manager.clone(), call)));
         let outcome = match (moves_after.zip(other), dropped_after) {
             (Some((ms, other)), _) => match timeout(Duration::from_millis(ms), &mut work).await {
                 Ok(outcome) => outcome,
@@ -120,7 +120,51 @@ async fn lead(noted: &Noted, request: LockRequest, call: &Call) -> String {
     noted.failed(&error)
 }
 
-async fn make_call(noted: Noted, request: LockRequest, call: Call) -> String {
+/// Returns the id of the call that ran it, so that a replayed result shows where it came from.
+#[distributed_lock(
+    key = key_name(call.key),
+    locks = manager,
+    ttl = Duration::from_millis(call.ttl),
+    wait = wait_of(call),
+    once = Duration::from_millis(call.once.expect("`replay` needs `once`")),
+    replay,
+    guard = guard
+)]
+async fn compute(manager: &LockManager, noted: &Noted, call: &Call) -> Result<CallId, LockError> {
+    noted.granted(guard);
+    let _ends = Ends(noted);
+    body(noted, guard, call).await;
+    noted.each(History::succeeded);
+    if let Some(ms) = call.blocks {
+        noted.network.lock().suspend(ms * 1000);
+    }
+    Ok(noted.records[0].0)
+}
+
+/// The attribute takes `forever` only as a keyword. A day is longer than any schedule.
+fn wait_of(call: &Call) -> Duration {
+    match call.wait {
+        Wait::None => Duration::ZERO,
+        Wait::For(ms) => Duration::from_millis(ms),
+        Wait::Forever => Duration::from_secs(24 * 60 * 60),
+    }
+}
+
+async fn replay(noted: &Noted, manager: &LockManager, call: &Call) -> String {
+    match compute(manager, noted, call).await {
+        Ok(result) => {
+            noted.each(|history, id| history.got_result(id, result));
+            format!("the result of call {result}")
+        }
+        Err(error) => noted.failed(&error),
+    }
+}
+
+async fn make_call(noted: Noted, manager: LockManager, call: Call) -> String {
+    if call.replays {
+        return replay(&noted, &manager, &call).await;
+    }
+    let request = request(&manager, &call);
     if call.asks == Asks::ToLead {
         return lead(&noted, request, &call).await;
     }
@@ -141,6 +185,8 @@ async fn make_call(noted: Noted, request: LockRequest, call: Call) -> String {
         if ran.as_ref().is_ok_and(|blocked| blocked.is_some_and(|ms| ms > call.ttl)) {
             noted.violated("has blocked its thread for longer than its lease, and gives back a value");
         }
+        // `release` records a completion whatever the function returned.
+        noted.each(History::succeeded);
         let released = guard.release().await;
         return match ran.and(released) {
             Ok(()) => noted.done(),
@@ -156,6 +202,7 @@ async fn make_call(noted: Noted, request: LockRequest, call: Call) -> String {
         drop(guard);
         return "done".to_owned();
     }
+    noted.each(History::succeeded);
     let released = match call.release_dropped_after {
         Some(ms) => match timeout(Duration::from_millis(ms), guard.release()).await {
             Ok(released) => released,

@@ -103,6 +103,7 @@ pub fn schedule(seed: u64, kinds: Kinds, in_words: bool) -> Report {
         counts: vec![
             ("acquisitions", history.calls.len() as u64),
             ("grants", history.calls.iter().filter(|call| call.granted.is_some()).count() as u64),
+            ("replays", history.skips.iter().filter(|skip| skip.replayed.is_some()).count() as u64),
             ("faults", (history.plan.faults.len() + history.plan.stops.len()) as u64),
             ("commands", history.commands),
             ("s of virtual time", history.now() / 1_000_000),
@@ -135,7 +136,7 @@ pub fn play(plan: &Plan, in_words: bool) -> History {
         history.violated(format!("a task has panicked: {panic}"));
     }
     bounds::judge(history);
-    for found in judge::judge(&history.held(), &[]) {
+    for found in judge::judge(&history.held(), &[]).into_iter().chain(history.judge_once()) {
         history.violated(found);
     }
     for name in unknown {

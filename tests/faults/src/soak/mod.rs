@@ -15,18 +15,21 @@ use std::{
 use test_support::{RedisCluster, RedisServer, Watched};
 use tokio::time::sleep;
 
+mod calls;
+mod checks;
+mod load;
 mod nodes;
 mod record;
 mod replicated;
 mod worker;
 
+use load::Load;
 use nodes::Nodes;
 use record::{Log, now};
 use replicated::{Replicated, Servers};
-use worker::Load;
 pub use worker::work;
 
-use crate::{Outcome, chance::Chance, judge::judge};
+use crate::{Outcome, chance::Chance};
 
 /// The kinds of soaks: on one server, on five, on a cluster with replicas, and behind sentinels.
 pub const KINDS: [&str; 4] = ["one", "quorum", "cluster", "sentinel"];
@@ -59,21 +62,30 @@ pub async fn soak(kind: &str, lasts: Duration, seed: u64) -> Outcome<bool> {
 
 async fn start(kind: &str, lasts: Duration, seed: u64, directory: &Path) -> Outcome<bool> {
     println!("{kind} soak: seed {seed}, {} s, {WORKERS} processes", lasts.as_secs());
-    let load = Load { keys: 4, fenced: 2, ttl: 600, long_ttl: 600, patience: 400, service: 20_000 };
+    let load = Load {
+        keys: 4,
+        fenced: 2,
+        ttl: 600,
+        long_ttl: 600,
+        patience: 400,
+        service: 20_000,
+        is_quorum: false,
+    };
     let soak = Soak { log: Log::open(&directory.join("record"))?, directory, load, lasts, seed };
     match kind {
         "one" => {
             // It keeps its data when it is killed.
             let data = directory.to_string_lossy();
             let settings = ["--appendonly", "yes", "--appendfsync", "always", "--dir", &data];
-            let nodes = Nodes::start(1, &settings, load.keys).await;
+            let nodes = Nodes::start(1, &settings, load.all_keys()).await;
             let url = format!("redis://{}/?response_timeout=300ms", nodes.hosts());
             soak.run(&url, nodes).await
         }
         "quorum" => {
-            let nodes = Nodes::start(5, &[], load.keys).await;
+            let load = Load { is_quorum: true, ..load };
+            let nodes = Nodes::start(5, &[], load.all_keys()).await;
             let settings = "ttl=600ms&restart_delay=600ms&response_timeout=200ms";
-            soak.run(&format!("redlock://{}/?{settings}", nodes.hosts()), nodes).await
+            Soak { load, ..soak }.run(&format!("redlock://{}/?{settings}", nodes.hosts()), nodes).await
         }
         "cluster" => {
             // A server that gets no processor for a second must not pass for failed.
@@ -83,7 +95,8 @@ async fn start(kind: &str, lasts: Duration, seed: u64, directory: &Path) -> Outc
             // Some leases last longer than most failovers.
             let load = Load { keys: 9, fenced: 5, long_ttl: 3000, patience: 60_000, ..load };
             let servers = Servers::Cluster(cluster);
-            let servers = Replicated { servers, keys: load.keys, keeps_leases: false, restarts_empty: false };
+            let servers =
+                Replicated { servers, keys: load.all_keys(), keeps_leases: false, restarts_empty: false };
             Soak { load, ..soak }.run(&url, servers).await
         }
         "sentinel" => {
@@ -106,7 +119,7 @@ async fn start(kind: &str, lasts: Duration, seed: u64, directory: &Path) -> Outc
             let load = Load { keys: 6, fenced: 3, long_ttl, patience: 60_000, service: 50_000, ..load };
             let servers = Servers::Watched(watched);
             let (keeps_leases, restarts_empty) = (seed % 3 < 2, seed.is_multiple_of(3));
-            let servers = Replicated { servers, keys: load.keys, keeps_leases, restarts_empty };
+            let servers = Replicated { servers, keys: load.all_keys(), keeps_leases, restarts_empty };
             Soak { load, ..soak }.run(&url, servers).await
         }
         _ => Err(format!("`{kind}`: there are the soaks {}", KINDS.join(", ")).into()),
@@ -174,18 +187,13 @@ impl Soak<'_> {
         // The leases of killed workers lapse.
         sleep(Duration::from_millis(self.load.long_ttl)).await;
         let record = self.log.read(self.load.long_ttl * 1000)?;
-        broken.extend(judge(&record.held, &record.forgotten));
-        broken.extend(record.broken);
-        for key in 0..self.load.keys {
-            if !record.held.iter().any(|held| held.key == key && held.from > at_peace) {
-                broken.push(format!("nobody got key {key} after the faults"));
-            }
-        }
+        broken.extend(checks::violations(&record, self.load, at_peace));
         for server in nemesis.primaries().await {
             for key in server.keys().await {
                 let ttl: i64 = server.command(&["PTTL", &key]).await;
                 // Queues lapse within seconds, and fencing counters within days.
-                if !key.contains('\u{1f}') || ttl == -1 {
+                let is_lock = !key.contains('\u{1f}') || key.contains("\u{1f}p");
+                if is_lock || ttl == -1 {
                     broken.push(format!("left on a server: {} for {ttl} ms", key.escape_debug()));
                 }
             }

@@ -5,11 +5,19 @@ use std::{
     fs::File,
     io::{self, Write},
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::judge::{Forgotten, Held};
+use super::calls::WINDOW;
+use crate::judge::{
+    Forgotten, Held, Term,
+    once::{Run, Skip},
+};
+
+/// Redis expires keys by its wall clock, in whole milliseconds, so a record can expire slightly early.
+const EXPIRY_TOLERANCE: Duration = Duration::from_millis(10);
 
 /// The time in us, by the clock that all processes of a host share.
 pub(super) fn now() -> u64 {
@@ -28,9 +36,25 @@ pub(super) struct Log {
 pub(super) struct Record {
     pub(super) held: Vec<Held>,
     pub(super) forgotten: Vec<Forgotten>,
+    /// When the servers may have lost completion records, but no leases.
+    pub(super) lost_records: Vec<Forgotten>,
+    pub(super) terms: Vec<Term>,
+    pub(super) runs: Vec<Run>,
+    pub(super) skips: Vec<Skip>,
     pub(super) counts: BTreeMap<String, u64>,
     /// Promises that were broken, as workers saw it.
     pub(super) broken: Vec<String>,
+}
+
+impl Record {
+    fn count(&mut self, what: &str) {
+        *self.counts.entry(what.to_owned()).or_default() += 1;
+    }
+
+    fn run(&mut self, key: u64, id: u64) -> io::Result<&mut Run> {
+        let run = self.runs.iter_mut().rfind(|run| (run.key, run.id) == (key, id));
+        run.ok_or_else(|| io::Error::other(format!("the start of run {id} is not in the record")))
+    }
 }
 
 impl Log {
@@ -51,6 +75,33 @@ impl Log {
         self.write(&format!("forgot {key} {from} {}", now()))
     }
 
+    /// Records that the servers may have lost this key's completion record between `from` and now.
+    pub(super) fn lost_record(&self, key: u64, from: u64) -> io::Result<()> {
+        self.write(&format!("lost-record {key} {from} {}", now()))
+    }
+
+    pub(super) fn term(&self, token: u64, started: u64) -> io::Result<()> {
+        self.write(&format!("term {token} {started}"))
+    }
+
+    /// Records the start of a function with `once`. The start time is the id of the run.
+    pub(super) fn run(&self, key: u64, started: u64) -> io::Result<()> {
+        self.write(&format!("run {key} {started}"))
+    }
+
+    pub(super) fn succeeded(&self, key: u64, run: u64) -> io::Result<()> {
+        self.write(&format!("succeeded {key} {run} {}", now()))
+    }
+
+    pub(super) fn confirmed(&self, key: u64, run: u64) -> io::Result<()> {
+        self.write(&format!("confirmed {key} {run} {}", now()))
+    }
+
+    pub(super) fn skip(&self, Skip { key, started, returned, replayed }: Skip) -> io::Result<()> {
+        let replayed = replayed.map(|run| run.to_string()).unwrap_or_default();
+        self.write(&format!("skip {key} {started} {returned} {replayed}"))
+    }
+
     /// Notes something that is counted.
     pub(super) fn saw(&self, what: &str) -> io::Result<()> {
         self.write(&format!("saw {what}"))
@@ -64,6 +115,7 @@ impl Log {
     /// Reads all lines. `notice` is the longest time in which a process learns that its lock was forgotten.
     pub(super) fn read(&self, notice: u64) -> io::Result<Record> {
         let (text, mut record) = (std::fs::read_to_string(&self.path)?, Record::default());
+        let window = u64::try_from(WINDOW.saturating_sub(EXPIRY_TOLERANCE).as_micros()).unwrap_or(u64::MAX);
         // A worker may have been killed while it wrote its last line.
         for line in text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n')) {
             let (what, rest) = line.split_once(' ').unwrap_or_default();
@@ -75,7 +127,28 @@ impl Log {
                 ("forgot", &[key, from, to]) => {
                     record.forgotten.push(Forgotten { key, from, to, noticed: to + notice });
                 }
-                ("saw", _) => *record.counts.entry(rest.to_owned()).or_default() += 1,
+                ("lost-record", &[key, from, to]) => {
+                    record.lost_records.push(Forgotten { key, from, to, noticed: to + notice });
+                }
+                ("term", &[token, started]) => {
+                    record.terms.push(Term { token, started });
+                    record.count("terms");
+                }
+                ("run", &[key, started]) => {
+                    record.runs.push(Run { key, id: started, started, window, ..Run::default() });
+                    record.count("runs with once");
+                }
+                ("succeeded", &[key, run, at]) => record.run(key, run)?.succeeded = Some(at),
+                ("confirmed", &[key, run, at]) => record.run(key, run)?.confirmed = Some(at),
+                ("skip", &[key, started, returned]) => {
+                    record.skips.push(Skip { key, started, returned, replayed: None });
+                    record.count("already done");
+                }
+                ("skip", &[key, started, returned, run]) => {
+                    record.skips.push(Skip { key, started, returned, replayed: Some(run) });
+                    record.count("results replayed");
+                }
+                ("saw", _) => record.count(rest),
                 _ => record.broken.push(line.to_owned()),
             }
         }

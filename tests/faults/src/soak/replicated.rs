@@ -200,8 +200,13 @@ impl Nemesis for Replicated {
         } else if !is_replaced && (fault == "planned failover" || is_primary(primary)) {
             keys.clear();
         }
-        for key in keys.into_iter().filter(|_| !self.keeps_leases) {
-            log.forgot(key, began)?;
+        for key in keys {
+            // The settings protect leases. A failover may still lose a completion record.
+            if self.keeps_leases {
+                log.lost_record(key, began)?;
+            } else {
+                log.forgot(key, began)?;
+            }
         }
         Ok(fault)
     }

@@ -13,13 +13,14 @@ use tokio::time::Instant;
 
 use super::{
     hosts::FORKED,
-    plan::{Asks, Call, Form, KEYS, Plan, Wait},
+    plan::{Asks, Call, KEYS, Plan, Wait},
     server::{Handled, commands::Session},
 };
-use crate::judge::Held;
+use crate::judge::{Held, once::Skip};
 
 mod disturbances;
 mod keys;
+mod once;
 
 use keys::KeyWatch;
 
@@ -57,6 +58,8 @@ pub struct CallRecord {
     superseded_by: Option<CallId>,
     /// The body has ended, or the guard was given back.
     pub ended: Option<Stamp>,
+    /// Its function has succeeded, so a completion record may be stored.
+    succeeded: Option<Stamp>,
     /// Its release has confirmed that its work is done.
     done: Option<Stamp>,
     /// How many writings its body has read, if the resource accepted its token.
@@ -77,6 +80,7 @@ impl CallRecord {
             is_lost: false,
             superseded_by: None,
             ended: None,
+            succeeded: None,
             done: None,
             read: None,
             returned: None,
@@ -116,6 +120,8 @@ pub struct History {
     ended: Option<u64>,
     pub plan: Plan,
     pub calls: Vec<CallRecord>,
+    /// The calls that found a completion record.
+    pub skips: Vec<Skip>,
     pub violations: Vec<String>,
     /// All that has happened in words, if it is wanted.
     pub lines: Option<Vec<String>>,
@@ -159,6 +165,7 @@ impl History {
             lines: in_words.then(Vec::new),
             plan: plan.clone(),
             calls: Vec::new(),
+            skips: Vec::new(),
             violations: Vec::new(),
             sent: Vec::new(),
             commands: 0,
@@ -340,20 +347,6 @@ impl History {
             && let Some(other) = self.calls.iter().position(has_done)
         {
             self.violated(format!("call {id} does again what call {other} has done"));
-        }
-    }
-
-    /// Notes that the call is told that its work is done.
-    pub fn already_done(&mut self, id: CallId) {
-        let key = self.calls[id].plan.key;
-        let may_have_done = |call: &CallRecord| {
-            call.plan.key == key
-                && call.plan.once.is_some()
-                && call.ended.is_some()
-                && call.plan.form != Form::Dropped
-        };
-        if !self.calls.iter().any(may_have_done) {
-            self.violated(format!("call {id} is told that its work is done, and nobody has done it"));
         }
     }
 

@@ -54,12 +54,18 @@ pub enum Kinds {
     Permits(usize),
     /// Calls for all keys and leaders, beside the plain ones.
     Mixed,
+    /// Most calls are to a function with `once` and `replay`. The others are plain.
+    Replay,
 }
 
 impl Kinds {
     /// One of each, with the options by which `faults simulate` runs it.
-    pub const ALL: [(Self, &str); 3] =
-        [(Self::Plain, ""), (Self::Mixed, "--mixed"), (Self::Permits(2), "--permits 2")];
+    pub const ALL: [(Self, &str); 4] = [
+        (Self::Plain, ""),
+        (Self::Mixed, "--mixed"),
+        (Self::Permits(2), "--permits 2"),
+        (Self::Replay, "--replay"),
+    ];
 }
 
 /// One call of a process. All durations are in ms.
@@ -86,6 +92,8 @@ pub struct Call {
     pub release_dropped_after: Option<u64>,
     /// For how long its work is done after a release; `None` if that is not noted.
     pub once: Option<u64>,
+    /// The call is to a function with `replay`.
+    pub replays: bool,
     /// The host is suspended for this time in the last poll of the body, so that this poll takes as long.
     pub blocks: Option<u64>,
 }
@@ -206,6 +214,12 @@ impl Plan {
                     (call.asks, call.form, call.wait) = (Asks::ToLead, Form::Run, Wait::Forever);
                     // A body that blocks its thread would lose each term.
                     (call.at_least, call.blocks) = (0, None);
+                }
+                Kinds::Replay if !chance.one_in(3) => {
+                    (call.replays, call.once) = (true, Some(chance.pick(&[50, 500, 5000])));
+                    (call.form, call.fair, call.fenced) = (Form::Run, true, false);
+                    call.at_least = 0;
+                    continue;
                 }
                 _ => continue,
             }
@@ -391,6 +405,7 @@ impl Style {
             body: (0..awaits).map(|_| chance.below(self.bodies.min(1 + 1600 / self.awaits))).collect(),
             form: chance.pick(&[Form::Released, Form::Dropped, Form::Run, Form::Run]),
             once: None,
+            replays: false,
             release_dropped_after: chance.one_in(self.drops).then(|| chance.between(0, 20)),
             blocks: (self.blocks > 0 && chance.one_in(self.blocks))
                 .then(|| chance.between(200, 2 * ttl + 200)),

@@ -1,0 +1,83 @@
+//! Calls with `once` and `replay`, in the form that their judge needs.
+
+use super::{CallId, CallRecord, History};
+use crate::{
+    judge::{
+        Forgotten,
+        once::{Run, Skip, judge},
+    },
+    simulate::plan::KEYS,
+};
+
+/// The server expires keys in whole milliseconds. In us.
+const EXPIRY_TOLERANCE: u64 = 1000;
+
+impl History {
+    /// Records that the call's function has succeeded.
+    pub fn succeeded(&mut self, id: CallId) {
+        self.calls[id].succeeded = Some(self.stamp());
+    }
+
+    /// Records that the call failed with `LockError::AlreadyDone`.
+    pub fn already_done(&mut self, id: CallId) {
+        let call = &self.calls[id];
+        let stores_no_result = |other: &CallRecord| {
+            other.plan.key == call.plan.key
+                && other.plan.once.is_some()
+                && !other.plan.replays
+                && other.succeeded.is_some()
+        };
+        if call.plan.replays && !self.calls.iter().any(stores_no_result) {
+            self.violated(format!("call {id} gets no result, although every completed call stored one"));
+        }
+        self.skipped(id, None);
+    }
+
+    /// Records that a call with `replay` returned the result of the call `source`.
+    pub fn got_result(&mut self, id: CallId, source: CallId) {
+        if source == id {
+            // The attribute does not report whether the record was stored. Without faults it must have been.
+            if self.plan.is_quiet() {
+                self.done(id);
+            }
+            return;
+        }
+        if self.calls[id].granted.is_some() {
+            self.violated(format!("call {id} ran, and returns the result of call {source}"));
+        }
+        let expired = self.calls.get(source).and_then(|run| Some(run.done?.at + run.plan.once? * 1000));
+        if expired.is_some_and(|expired| expired + EXPIRY_TOLERANCE < self.calls[id].started.at) {
+            self.violated(format!("call {id} gets the result of call {source} after its window"));
+        }
+        self.skipped(id, Some(source as u64));
+    }
+
+    fn skipped(&mut self, id: CallId, replayed: Option<u64>) {
+        let call = &self.calls[id];
+        let key = call.plan.key as u64;
+        self.skips.push(Skip { key, started: call.started.at, returned: self.now(), replayed });
+    }
+
+    /// Returns the violations of `once` and `replay` in the whole schedule.
+    #[must_use]
+    pub fn judge_once(&self) -> Vec<String> {
+        let clocks_agree = self.plan.clocks_agree();
+        let run = |(id, call): (CallId, &CallRecord)| {
+            let window = call.plan.once? * 1000 - EXPIRY_TOLERANCE;
+            Some(Run {
+                key: call.plan.key as u64,
+                id: id as u64,
+                started: call.granted.as_ref()?.when.at,
+                succeeded: call.succeeded.map(|when| when.at),
+                confirmed: call.done.map(|when| when.at),
+                // The server measures the window by its own clock.
+                window: if clocks_agree { window } else { 0 },
+            })
+        };
+        let runs: Vec<_> = self.calls.iter().enumerate().filter_map(run).collect();
+        let losses = self.cuts.iter().flat_map(|&at| {
+            (0..KEYS as u64).map(move |key| Forgotten { key, from: at, to: at, noticed: u64::MAX })
+        });
+        judge(&runs, &self.skips, &losses.collect::<Vec<_>>())
+    }
+}

@@ -1,0 +1,275 @@
+//! The kinds of calls that workers make. Each call records what it observed, for the checks after the soak.
+
+use std::{
+    io,
+    ops::ControlFlow,
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
+
+use distlock::{FencingToken, LockError, LockGuard, LockManager, LockRequest, distributed_lock};
+use tokio::time::sleep;
+
+use super::{
+    load::{Load, PERMITS},
+    record::{Log, now},
+};
+use crate::{
+    Outcome,
+    chance::Chance,
+    judge::{Held, once::Skip},
+};
+
+/// How long a call waits, as a rule.
+const WAIT: u64 = 400;
+/// Calls that would wait for less may fail at once.
+const PATIENCE: u64 = 1000;
+/// The window of `once`: longer than many faults, and short enough for several runs in a short soak.
+pub(super) const WINDOW: Duration = Duration::from_millis(700);
+/// The counter of granted calls for several keys.
+pub(super) const SEVERAL_KEYS: &str = "several keys granted";
+
+/// What a task calls.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Kind {
+    OneKey,
+    SeveralKeys,
+    Lead,
+    Once,
+    Replay,
+    Permits,
+}
+
+/// One call, with its random choices.
+pub(super) struct Call<'a> {
+    locks: &'a LockManager,
+    log: &'a Log,
+    load: Load,
+    started: u64,
+    /// In ms.
+    wait: u64,
+    /// How long the locked function runs.
+    work: Duration,
+    /// Whether a function with `once` succeeds.
+    succeeds: bool,
+}
+
+/// The result of [`pay`]: the run that produced it, and the amount of that run's request.
+type Receipt = (u64, u64);
+
+#[distributed_lock(
+    key = name(call.load.replay_key()),
+    locks = call.locks,
+    ttl = Duration::from_millis(call.load.ttl),
+    wait = Duration::from_millis(call.wait),
+    once = WINDOW,
+    replay = "{amount}",
+    guard = guard
+)]
+async fn pay(call: &Call<'_>, amount: u64, has_run: &AtomicBool) -> Outcome<Receipt> {
+    has_run.store(true, Ordering::Relaxed);
+    let run = call.work_once(guard, call.load.replay_key()).await?;
+    Ok((run.ok_or("declined")?, amount))
+}
+
+fn name(key: u64) -> String {
+    format!("soak:{key}")
+}
+
+impl<'a> Call<'a> {
+    pub(super) fn new(locks: &'a LockManager, log: &'a Log, load: Load, chance: &mut Chance) -> Self {
+        let wait = if chance.one_in(4) { load.patience } else { WAIT };
+        // Some functions run for several renewals.
+        let longest = if chance.one_in(20) { 1500 } else { 20 };
+        let work = Duration::from_micros(chance.below(longest * 1000));
+        Self { locks, log, load, started: now(), wait, work, succeeds: !chance.one_in(4) }
+    }
+
+    pub(super) async fn make(self, kind: Kind, chance: &mut Chance) -> io::Result<()> {
+        match kind {
+            Kind::OneKey => self.one_key(chance).await,
+            Kind::SeveralKeys => self.several_keys(chance).await,
+            Kind::Lead => self.lead().await,
+            Kind::Once => self.once().await,
+            Kind::Replay => self.replay(chance).await,
+            Kind::Permits => self.permits().await,
+        }
+    }
+
+    async fn one_key(&self, chance: &mut Chance) -> io::Result<()> {
+        let Load { keys, fenced, ttl, long_ttl, .. } = self.load;
+        let key = chance.below(keys);
+        let ttl = if key % 3 == 2 { long_ttl } else { ttl };
+        let request = self.locks.lock(name(key));
+        // The lease of a call that is not fair may be handed over by another task of this process.
+        let request = if key < fenced { request.fenced() } else { request.fair(chance.one_in(2)) };
+        let Some(guard) = self.acquire(request, ttl).await? else { return Ok(()) };
+        self.log.saw("locks granted")?;
+        self.hold_and_release(guard, &[key], ttl).await
+    }
+
+    /// Locks two plain keys in a random order, so that it competes with the calls for one key.
+    async fn several_keys(&self, chance: &mut Chance) -> io::Result<()> {
+        let first = chance.below(self.load.keys);
+        let keys = [first, (first + chance.between(1, self.load.keys - 1)) % self.load.keys];
+        let request = self.locks.lock_all(keys.map(name));
+        let request = if keys.iter().any(|key| *key < self.load.fenced) { request.fenced() } else { request };
+        let Some(guard) = self.acquire(request, self.load.ttl).await? else { return Ok(()) };
+        self.log.saw(SEVERAL_KEYS)?;
+        self.hold_and_release(guard, &keys, self.load.ttl).await
+    }
+
+    async fn permits(&self) -> io::Result<()> {
+        let key = self.load.semaphore_key();
+        let request = self.locks.lock(name(key)).permits(usize::try_from(PERMITS).expect("a small number"));
+        let Some(guard) = self.acquire(request, self.load.ttl).await? else { return Ok(()) };
+        self.log.saw("permits granted")?;
+        let permit = guard.permit() as u64;
+        self.hold_and_release(guard, &[key + permit], self.load.ttl).await
+    }
+
+    /// Campaigns until one term has run to its end.
+    async fn lead(&self) -> io::Result<()> {
+        let key = self.load.leader_key();
+        let request = self.locks.lock(name(key)).ttl(Duration::from_millis(self.load.ttl));
+        let term = async |guard: &LockGuard| {
+            let started = now();
+            if guard.is_held() {
+                self.log.term(guard.fencing_token().map_or(0, FencingToken::value), started)?;
+            }
+            self.hold(guard, &[key], self.load.ttl).await
+        };
+        match request.lead(|guard| async move { ControlFlow::Break(term(&guard).await) }).await {
+            Ok(recorded) => recorded,
+            Err(error) => self.log.broke(&format!("a leader stopped campaigning: {error}")),
+        }
+    }
+
+    async fn once(&self) -> io::Result<()> {
+        let key = self.load.once_key();
+        let request = self.locks.lock(name(key)).once(WINDOW);
+        let Some(guard) = self.acquire(request, self.load.ttl).await? else { return Ok(()) };
+        match guard.run(self.work_once(&guard, key)).await {
+            Ok(run) => {
+                // After a failure the guard is dropped, which records no completion.
+                if let Some(run) = run?
+                    && guard.release().await.is_ok()
+                {
+                    self.log.confirmed(key, run)?;
+                }
+                Ok(())
+            }
+            Err(_) => self.log.saw("locks lost"),
+        }
+    }
+
+    async fn replay(&self, chance: &mut Chance) -> io::Result<()> {
+        let amount = if chance.one_in(8) { 2 } else { 1 };
+        let has_run = AtomicBool::new(false);
+        let paid = pay(self, amount, &has_run).await;
+        if has_run.into_inner() {
+            return Ok(());
+        }
+        self.check_duration()?;
+        match paid.map_err(|error| error.downcast::<LockError>()) {
+            Ok((run, paid)) if paid == amount => self.skipped(self.load.replay_key(), Some(run)),
+            Ok((_, paid)) => self.log.broke(&format!("the result for {paid} was replayed for {amount}")),
+            Err(Ok(error)) => match *error {
+                LockError::KeyReused { .. } => self.log.saw("keys reused"),
+                LockError::AlreadyDone { .. } => self.log.broke(&format!("no result was replayed: {error}")),
+                _ => self.failed(&error),
+            },
+            Err(Err(error)) => Err(io::Error::other(error)),
+        }
+    }
+
+    /// Acquires a lock, or records why the call did not get it.
+    async fn acquire(&self, request: LockRequest, ttl: u64) -> io::Result<Option<LockGuard>> {
+        let request = request.ttl(Duration::from_millis(ttl)).wait(Duration::from_millis(self.wait));
+        let acquired = request.acquire().await;
+        self.check_duration()?;
+        match acquired {
+            Ok(guard) => return Ok(Some(guard)),
+            Err(LockError::AlreadyDone { .. }) => self.skipped(self.load.once_key(), None)?,
+            Err(error) => self.failed(&error)?,
+        }
+        Ok(None)
+    }
+
+    async fn hold_and_release(&self, guard: LockGuard, keys: &[u64], ttl: u64) -> io::Result<()> {
+        // The tokens count even if the lease is lost before the function starts.
+        let (asked, from) = (self.started, now());
+        for &key in keys {
+            let token = guard.fencing_token_of(&name(key)).map_or(0, FencingToken::value);
+            self.log.held(Held { key, token, asked, leased: from, from, to: from })?;
+        }
+        match guard.run(self.hold(&guard, keys, ttl)).await {
+            Ok(recorded) => recorded?,
+            Err(_) => self.log.saw("locks lost")?,
+        }
+        let _ = guard.release().await;
+        Ok(())
+    }
+
+    /// Works under the lock, and records that time for each key if the lease was valid until the end.
+    async fn hold(&self, guard: &LockGuard, keys: &[u64], ttl: u64) -> io::Result<()> {
+        let (from, lease_age) = (now(), Duration::from_millis(ttl).saturating_sub(guard.remaining()));
+        let leased = from.saturating_sub(u64::try_from(lease_age.as_micros()).unwrap_or(u64::MAX));
+        sleep(self.work).await;
+        // The process can be paused anywhere, so the lease is checked after the clock is read.
+        let to = now();
+        if guard.is_held() {
+            for &key in keys {
+                self.log.held(Held { key, token: 0, asked: self.started, leased, from, to })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The locked function of `once` and `replay`. Returns the id of the run if it succeeds.
+    async fn work_once(&self, guard: &LockGuard, key: u64) -> io::Result<Option<u64>> {
+        // The start time is also the run's id.
+        let run = now();
+        if !guard.is_held() {
+            return Ok(None);
+        }
+        self.log.run(key, run)?;
+        self.hold(guard, &[key], self.load.ttl).await?;
+        if !self.succeeds {
+            return Ok(None);
+        }
+        self.log.succeeded(key, run)?;
+        Ok(Some(run))
+    }
+
+    fn skipped(&self, key: u64, replayed: Option<u64>) -> io::Result<()> {
+        self.log.skip(Skip { key, started: self.started, returned: now(), replayed })
+    }
+
+    fn elapsed_ms(&self) -> u64 {
+        (now() - self.started) / 1000
+    }
+
+    fn check_duration(&self) -> io::Result<()> {
+        let waited = self.elapsed_ms();
+        if waited > self.load.service {
+            self.log.broke(&format!("a call took {waited} ms"))?;
+        }
+        Ok(())
+    }
+
+    fn failed(&self, error: &LockError) -> io::Result<()> {
+        let waited = self.elapsed_ms();
+        match error {
+            LockError::Busy { .. } => return self.log.saw("busy"),
+            LockError::Config { .. } => self.log.broke(&format!("a call was rejected: {error}"))?,
+            LockError::Store { source, .. }
+                if source.is_transient() && self.wait >= PATIENCE && waited < self.wait =>
+            {
+                self.log.broke(&format!("a call that waits gave up after {waited} ms: {error}"))?;
+            }
+            _ => {}
+        }
+        self.log.saw("store errors")
+    }
+}

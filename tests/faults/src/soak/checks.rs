@@ -1,0 +1,47 @@
+//! Checks the record of a soak against the guarantees.
+
+use super::{
+    calls::SEVERAL_KEYS,
+    load::{Load, PERMITS},
+    record::Record,
+};
+use crate::judge::{Forgotten, judge, judge_terms, once};
+
+/// Returns each violation in the record. `at_peace` is the time at which the last fault ended.
+pub(super) fn violations(record: &Record, load: Load, at_peace: u64) -> Vec<String> {
+    let forgotten = with_permits(&record.forgotten, load);
+    let mut found = record.broken.clone();
+    found.extend(judge(&record.held, &forgotten));
+    found.extend(judge_terms(load.leader_key(), &record.terms, &forgotten));
+    let lost = [&record.forgotten[..], &record.lost_records].concat();
+    found.extend(once::judge(&record.runs, &record.skips, &lost));
+
+    // Each permit has at most one holder, so only a permit with too high a number could exceed the limit.
+    if let Some(held) = record.held.iter().find(|held| held.key >= load.all_locks()) {
+        found.push(format!("more than {PERMITS} permits were granted: {held:?}"));
+    }
+    for key in 0..load.all_locks() {
+        if !record.held.iter().any(|held| held.key == key && held.from > at_peace) {
+            found.push(format!("nobody got key {key} after the faults"));
+        }
+    }
+    // Without these events, the checks above would pass without checking anything.
+    if !record.counts.contains_key(SEVERAL_KEYS) {
+        found.push("nobody got several keys".to_owned());
+    }
+    for key in [load.once_key(), load.replay_key()].into_iter().filter(|_| !load.is_quorum) {
+        if !record.skips.iter().any(|skip| skip.key == key) {
+            found.push(format!("nobody found a completion record for key {key}"));
+        }
+    }
+    found
+}
+
+/// A server that loses the semaphore's key loses all of its permits.
+fn with_permits(forgotten: &[Forgotten], load: Load) -> Vec<Forgotten> {
+    let mut all = forgotten.to_vec();
+    for loss in forgotten.iter().filter(|loss| loss.key == load.semaphore_key()) {
+        all.extend((1..PERMITS).map(|permit| Forgotten { key: loss.key + permit, ..*loss }));
+    }
+    all
+}

@@ -1,0 +1,66 @@
+//! The keys of a soak, and how the workers lock them.
+
+/// How many permits the semaphore has.
+pub(super) const PERMITS: u64 = 3;
+
+/// What the workers lock. All times are in ms.
+///
+/// Keys are numbered. The plain keys come first, followed by one key each for `lead`, `once`, `replay` and
+/// `permits`.
+#[derive(Clone, Copy)]
+pub(super) struct Load {
+    /// How many plain keys there are. Calls lock one of them, or several with `lock_all`.
+    pub(super) keys: u64,
+    /// How many of the keys are locked with fencing tokens: the first ones.
+    pub(super) fenced: u64,
+    pub(super) ttl: u64,
+    /// The ttl of each third key.
+    pub(super) long_ttl: u64,
+    /// How long one call in four waits.
+    pub(super) patience: u64,
+    /// The longest time that a call may take: some faults one after the other.
+    pub(super) service: u64,
+    /// A quorum supports neither `once`, `replay` nor `permits`.
+    pub(super) is_quorum: bool,
+}
+
+impl Load {
+    /// The same as words of a command line.
+    pub(super) fn to_words(self) -> [String; 7] {
+        let Self { keys, fenced, ttl, long_ttl, patience, service, is_quorum } = self;
+        [keys, fenced, ttl, long_ttl, patience, service, is_quorum.into()].map(|number| number.to_string())
+    }
+
+    /// The reverse of [`to_words`](Self::to_words).
+    pub(super) fn from_numbers(numbers: &[u64]) -> Option<Self> {
+        let &[keys, fenced, ttl, long_ttl, patience, service, is_quorum] = numbers else { return None };
+        Some(Self { keys, fenced, ttl, long_ttl, patience, service, is_quorum: is_quorum == 1 })
+    }
+
+    pub(super) fn leader_key(self) -> u64 {
+        self.keys
+    }
+
+    pub(super) fn once_key(self) -> u64 {
+        self.keys + 1
+    }
+
+    pub(super) fn replay_key(self) -> u64 {
+        self.keys + 2
+    }
+
+    /// The semaphore's key is the last one, so that permit `n` can be judged as the lock `semaphore_key() + n`.
+    pub(super) fn semaphore_key(self) -> u64 {
+        self.keys + 3
+    }
+
+    /// How many keys of all kinds the servers see.
+    pub(super) fn all_keys(self) -> u64 {
+        1 + if self.is_quorum { self.leader_key() } else { self.semaphore_key() }
+    }
+
+    /// How many locks are judged: every key, and every further permit.
+    pub(super) fn all_locks(self) -> u64 {
+        self.all_keys() + if self.is_quorum { 0 } else { PERMITS - 1 }
+    }
+}

@@ -1,0 +1,80 @@
+//! Judges calls with `once` and `replay`: completed work is not repeated, and a replayed result is the stored one.
+
+use super::Forgotten;
+
+/// One execution of a locked function with `once`. All times are of one clock, in any unit.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Run {
+    /// The number of the lock.
+    pub key: u64,
+    /// Identifies the run among those of its key. With `replay`, it is the function's result.
+    pub id: u64,
+    /// When the function started, with a valid lease.
+    pub started: u64,
+    /// When the function succeeded; `None` if it failed, was cancelled, or its process died.
+    pub succeeded: Option<u64>,
+    /// When the caller learned that the completion record was stored, if it did.
+    pub confirmed: Option<u64>,
+    /// The minimum lifetime of the completion record, from the success.
+    pub window: u64,
+}
+
+/// A call that did not run, because it found a completion record.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Skip {
+    /// The number of the lock.
+    pub key: u64,
+    /// When the call started.
+    pub started: u64,
+    /// When the call returned.
+    pub returned: u64,
+    /// The [`Run::id`] that was replayed; `None` for `LockError::AlreadyDone`.
+    pub replayed: Option<u64>,
+}
+
+/// Returns each violation: repeated work, a skip without completed work, and an outdated result.
+///
+/// The documented exceptions are accepted. Work may be repeated if its record is not known to have been
+/// stored, or if the server may have `lost` the record or the lease.
+#[must_use]
+pub fn judge(runs: &[Run], skips: &[Skip], lost: &[Forgotten]) -> Vec<String> {
+    let may_be_lost = |run: &Run, until: u64| {
+        lost.iter().any(|loss| loss.key == run.key && loss.from <= until && loss.noticed >= run.started)
+    };
+    // A replay also proves that the record was stored.
+    let stored_by = |run: &Run| {
+        let replays = skips.iter().filter(|skip| skip.key == run.key && skip.replayed == Some(run.id));
+        replays.map(|skip| skip.returned).chain(run.confirmed).min()
+    };
+    let stored: Vec<_> = runs.iter().filter_map(|run| Some((run, run.succeeded?, stored_by(run)?))).collect();
+
+    let mut found = Vec::new();
+    for &(first, succeeded, _) in &stored {
+        for later in runs.iter().filter(|run| run.key == first.key && run.started > first.started) {
+            if later.started < succeeded + first.window && !may_be_lost(first, later.started) {
+                found.push(format!("completed work was repeated: {first:?} and {later:?}"));
+            }
+        }
+    }
+    for skip in skips {
+        let explains = |run: &&Run| {
+            run.key == skip.key
+                && run.succeeded.is_some_and(|succeeded| succeeded <= skip.returned)
+                && skip.replayed.is_none_or(|id| id == run.id)
+        };
+        let Some(source) = runs.iter().find(explains) else {
+            found.push(format!("a call was skipped without a matching successful run: {skip:?}"));
+            continue;
+        };
+        let newer = stored.iter().find(|(run, _, stored_by)| {
+            run.key == skip.key && run.started > source.started && *stored_by < skip.started
+        });
+        if let Some((newer, ..)) = newer
+            && skip.replayed.is_some()
+            && !may_be_lost(source, skip.returned)
+        {
+            found.push(format!("an outdated result was replayed: {skip:?} after {newer:?}"));
+        }
+    }
+    found
+}
