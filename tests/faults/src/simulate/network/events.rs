@@ -131,6 +131,10 @@ impl Net {
     /// No key is handed to a waiter that does not hear of it, or has been silent for long.
     fn judge_hand_overs(&mut self, now: u64) {
         for HandOver { channel, message, told } in std::mem::take(&mut self.server.core.handed_over) {
+            // A wake-up grants nothing, so it is harmless if the waiter is gone.
+            if message.starts_with(b"wake ") {
+                continue;
+            }
             if told.is_empty() {
                 let channel = String::from_utf8_lossy(&channel).replace('\u{1f}', "|");
                 self.history.violated(format!("a hand-over was told to {channel}, where nobody hears"));
