@@ -63,7 +63,7 @@ async fn a_shutdown_does_not_wait_for_the_ttl_of_a_lock_whose_connection_was_clo
     let server = RedisServer::start();
     for notices in [true, false] {
         let locks = LockManager::connect(server.url()).await.unwrap();
-        server.command::<u8>(&["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"]).await;
+        server.close_connections().await;
         if notices {
             // The client reads the end of its connection.
             sleep(Duration::from_millis(50)).await;

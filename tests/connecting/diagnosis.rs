@@ -23,7 +23,7 @@ async fn warnings(server: &RedisServer) -> Vec<String> {
     let locks = LockManager::connect(server.url()).await.unwrap();
     let texts = take();
     works(&locks).await;
-    server.command::<()>(&["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"]).await;
+    server.close_connections().await;
     eventually(SOON, async || locks.lock("k").acquire().await.is_ok()).await;
     let _ = locks.diagnose().await;
     assert_eq!(take(), [""; 0], "once is enough");

@@ -44,7 +44,7 @@ async fn a_restart_between_two_calls_is_not_noticed() {
     server.restart();
     works(&locks).await;
     // The most frequent fault: the server closes an idle connection.
-    server.command::<u8>(&["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"]).await;
+    server.close_connections().await;
     works(&locks).await;
 }
 
@@ -52,7 +52,7 @@ async fn a_restart_between_two_calls_is_not_noticed() {
 async fn a_guard_does_not_notice_that_the_server_closed_an_idle_connection() {
     let server = RedisServer::start();
     let locks = LockManager::connect(server.url()).await.unwrap();
-    let kill = || server.command::<u8>(&["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"]);
+    let kill = || server.close_connections();
     let guard = locks.lock("order:42").acquire().await.unwrap();
     kill().await;
     guard.renew().await.unwrap();

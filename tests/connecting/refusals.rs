@@ -113,7 +113,7 @@ async fn a_release_goes_on_after_a_refusal() {
     let locks = LockManager::builder().url(url).ttl(Duration::from_secs(60)).connect().await.unwrap();
     let guard = locks.lock("k").acquire().await.unwrap();
     server.command::<()>(&["ACL", "SETUSER", "app", "off"]).await;
-    server.command::<u8>(&["CLIENT", "KILL", "TYPE", "normal"]).await;
+    server.close_connections().await;
     let error = guard.release().await.unwrap_err();
     assert!(error.to_string().contains("refused the user name or password"), "{error}");
     // Once in the background at the least.
@@ -233,7 +233,7 @@ async fn a_shutdown_is_held_up_by_a_refusal_for_seconds_only() {
     let locks = LockManager::builder().url(url).ttl(Duration::from_secs(3600)).connect().await.unwrap();
     let guard = locks.lock("k").acquire().await.unwrap();
     server.command::<()>(&["ACL", "SETUSER", "app", "off"]).await;
-    server.command::<u8>(&["CLIENT", "KILL", "TYPE", "normal"]).await;
+    server.close_connections().await;
     guard.release().await.unwrap_err();
     in_time(SOON * 6, locks.shutdown()).await;
     assert_eq!(locks.failed_releases(), 1);

@@ -244,7 +244,7 @@ async fn a_new_connection_to_a_replica_is_found_out_before_a_command_is_sent() {
     let server = RedisServer::start();
     let locks = LockManager::connect(server.url()).await.unwrap();
     server.demote().await;
-    server.command::<()>(&["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"]).await;
+    server.close_connections().await;
     let sets = async || -> Option<String> {
         let stats: String = server.command(&["INFO", "commandstats"]).await;
         stats.lines().find(|line| line.starts_with("cmdstat_set:")).map(str::to_owned)

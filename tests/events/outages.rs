@@ -71,7 +71,7 @@ fn a_connection_that_the_server_closes_is_no_outage() {
         let locks = LockManager::connect(server.url()).await.unwrap();
         for _ in 0..3 {
             locks.lock("k").acquire().await.unwrap().release().await.unwrap();
-            server.command::<u8>(&["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"]).await;
+            server.close_connections().await;
         }
         // The same under a command.
         let proxy = Proxy::to(server.port()).await;

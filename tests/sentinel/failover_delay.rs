@@ -6,7 +6,7 @@ use std::{
 };
 
 use distlock::{LockError, LockManager, StoreErrorKind};
-use test_support::{RedisServer, Watched, eventually, free_port, in_time};
+use test_support::{Proxy, RedisServer, Watched, eventually, free_port, in_time};
 use tokio::{runtime::Builder, sync::oneshot};
 
 use crate::SOON;
@@ -67,7 +67,8 @@ async fn the_delay_counts_from_the_first_meeting_for_all_managers() {
 #[tokio::test]
 async fn a_release_hands_the_key_to_nobody_during_the_delay() {
     let server = RedisServer::start_with(&["--enable-debug-command", "yes"]);
-    let locks = LockManager::connect(format!("{}?failover_delay=2s&ttl=2s", server.url())).await.unwrap();
+    let proxy = Proxy::to(server.port()).await;
+    let locks = LockManager::connect(format!("{}?failover_delay=2s&ttl=2s", proxy.url())).await.unwrap();
     let held = locks.lock("k").wait(SOON).acquire().await.unwrap();
     // A waiter in the queue, whose runtime stands still: it does not ask by itself.
     let (stand_still, stands_still) = oneshot::channel::<()>();
@@ -86,13 +87,53 @@ async fn a_release_hands_the_key_to_nobody_during_the_delay() {
     eventually(SOON, async || server.wait_queue_of("lock:k").await.is_some()).await;
     stand_still.send(()).unwrap();
     is_standing.await.unwrap();
-    // As a failover does.
+    // As a failover does. The waiter keeps its subscription, or the release would skip it anyway.
     server.command::<()>(&["DEBUG", "CHANGE-REPL-ID"]).await;
-    server.command::<u32>(&["CLIENT", "KILL", "TYPE", "normal"]).await;
+    proxy.cut();
     held.release().await.unwrap();
     assert!(!server.has("lock:k").await);
     end.send(()).unwrap();
     waiter.join().unwrap();
+}
+
+/// Runs the commands that docs/servers.md prescribes after a manual failover.
+async fn close_connections_as_documented(server: &RedisServer) {
+    let page = include_str!("../../docs/servers.md");
+    let advice = page.split("\n- ").find(|item| item.starts_with("After a failover by hand")).unwrap();
+    for command in advice.split('`').filter(|code| code.starts_with("CLIENT KILL")) {
+        server.command::<()>(&command.split_whitespace().collect::<Vec<_>>()).await;
+    }
+}
+
+/// A manager that has waited is a pub/sub client, and sends nothing while its server is a replica.
+#[tokio::test]
+async fn the_delay_holds_after_a_manual_failover_and_back_for_a_manager_that_has_waited() {
+    let follow = async |replica: &RedisServer, primary: &RedisServer| {
+        replica.command::<()>(&["REPLICAOF", "127.0.0.1", &primary.port().to_string()]).await;
+        close_connections_as_documented(replica).await;
+        close_connections_as_documented(primary).await;
+    };
+    let [first, second] = [(); 2].map(|()| RedisServer::start_with(&["--repl-diskless-sync-delay", "0"]));
+    follow(&second, &first).await;
+    eventually(SOON, async || first.replicas().await == 1).await;
+    let locks = LockManager::connect(format!("{}?failover_delay=4s&ttl=4s", first.url())).await.unwrap();
+    let other = LockManager::connect(first.url()).await.unwrap();
+    let held = other.lock("warm-up").acquire().await.unwrap();
+    let waiter = tokio::spawn(locks.lock("warm-up").wait(SOON).acquire());
+    eventually(SOON, async || first.waiters_of("lock:warm-up").await == 1).await;
+    held.release().await.unwrap();
+    waiter.await.unwrap().unwrap().release().await.unwrap();
+
+    second.command::<()>(&["REPLICAOF", "NO", "ONE"]).await;
+    follow(&first, &second).await;
+    // The failover back loses this grant.
+    first.command::<()>(&["REPLICAOF", "NO", "ONE"]).await;
+    let on_second = LockManager::connect(second.url()).await.unwrap();
+    let _holder = on_second.lock("k").ttl(Duration::from_secs(4)).renew(false).acquire().await.unwrap();
+    follow(&second, &first).await;
+
+    let error = locks.lock("k").acquire().await.expect_err("the key has another holder");
+    assert!(error.to_string().contains("failover_delay"), "{error}");
 }
 
 #[tokio::test]

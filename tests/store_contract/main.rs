@@ -148,7 +148,7 @@ async fn the_redis_store_tells_of_every_change_to_a_held_key() {
     assert_eq!(owner.acquire("a", TTL).await, GRANTED);
     let mut watch = store.wait_for_change(&key("a"));
     assert!(tokio::time::timeout(Duration::from_millis(50), &mut watch).await.is_err());
-    server.command::<()>(&["CLIENT", "KILL", "TYPE", "normal"]).await;
+    server.close_connections().await;
     in_time(soon, watch).await;
 }
 

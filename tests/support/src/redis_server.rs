@@ -36,7 +36,7 @@ pub struct RedisServer {
 ///
 /// The server's own process prints the id, before it becomes the server. The shell beside it might print the
 /// id after the first line of the server's output.
-const KEEP: &str = r#"
+pub(crate) const KEEP: &str = r#"
     directory=$1; shift
     sh -c 'echo $$; exec "$@"' sh "$@" 2>&1 & pid=$!
     exec >/dev/null
@@ -326,6 +326,17 @@ impl RedisServer {
     /// If the server does not answer.
     pub async fn demote(&self) {
         self.command::<()>(&["REPLICAOF", "127.0.0.1", &free_port().to_string()]).await;
+    }
+
+    /// Closes the connections of all clients. A connection over which a call has waited is of type `pubsub`.
+    ///
+    /// # Panics
+    ///
+    /// If the server does not respond.
+    pub async fn close_connections(&self) {
+        for kind in ["normal", "pubsub"] {
+            self.command::<()>(&["CLIENT", "KILL", "TYPE", kind]).await;
+        }
     }
 
     /// Returns how many replicas have all that the server had at their last word.

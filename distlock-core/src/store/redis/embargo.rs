@@ -1,9 +1,9 @@
 //! For how long a server must not grant a lease: after a restart, perhaps without its data, and after a
 //! failover, perhaps without the last grants.
 //!
-//! A server that is promoted draws a new replication id, and so does one that starts without its data. The
-//! first process that meets an id writes down when that was, by the server's clock. All processes count the
-//! delay from that record, which the server's replicas have as well.
+//! A server generates a new replication id when it is promoted, and when it starts as a primary, with or
+//! without its data. The first process that sees an id records the time, by the server's clock. All processes
+//! count the delay from that record, which the server's replicas have as well.
 
 use std::time::Duration;
 
