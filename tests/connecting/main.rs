@@ -28,6 +28,7 @@ mod refusals;
 mod sentinels;
 mod set_up;
 mod sockets;
+mod stray_replies;
 mod tls;
 mod url_parameters;
 mod urls;

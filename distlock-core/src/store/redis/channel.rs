@@ -17,6 +17,7 @@ use tokio::sync::{Notify, OnceCell};
 use super::{
     errors::classify,
     keys::{self, RedisKey},
+    trust::Trust,
     waiters::Waiters,
 };
 use crate::{error::StoreError, key::Key, seam, sync::Mutex};
@@ -31,8 +32,11 @@ pub(crate) struct Channel {
     pub(super) name: Arc<str>,
     /// SUBSCRIBE was sent. Set by the first waiter, cleared if the server refuses it.
     is_subscribed: AtomicBool,
+    /// SUBSCRIBE was sent, and the push that confirms it has not arrived.
+    awaits_confirmation: AtomicBool,
     /// Whether the server tells of changed keys. Asked once.
     tracks: OnceCell<bool>,
+    pub(super) trust: Trust,
 }
 
 /// Where the messages of all connections of a store go.
@@ -45,7 +49,8 @@ pub(super) struct Listeners {
 impl Channel {
     pub(super) fn new(namespace: &str) -> Arc<Self> {
         let name = keys::channel(namespace, seam::random_uuid()).into();
-        Arc::new(Self { name, is_subscribed: AtomicBool::new(false), tracks: OnceCell::new() })
+        let (is_subscribed, awaits_confirmation, tracks, trust) = Default::default();
+        Arc::new(Self { name, is_subscribed, awaits_confirmation, tracks, trust })
     }
 
     pub(super) fn is_subscribed(&self) -> bool {
@@ -60,8 +65,10 @@ impl Channel {
         if self.is_subscribed.swap(true, Ordering::Relaxed) {
             return Ok(());
         }
+        self.awaits_confirmation.store(true, Ordering::Release);
         let subscribed = cmd("SUBSCRIBE").arg(&*self.name).exec_async(connection).await;
         subscribed.map_err(|error| {
+            self.awaits_confirmation.store(false, Ordering::Release);
             self.is_subscribed.store(false, Ordering::Relaxed);
             classify(error)
         })
@@ -82,6 +89,20 @@ impl Listeners {
             PushKind::Message => self.waiters.message(&channel.name, &push.data),
             PushKind::Invalidate => self.changes.changed(&push.data),
             PushKind::Disconnection => {
+                self.lost(channel);
+                return true;
+            }
+            // A proxy may have turned SUBSCRIBE into SSUBSCRIBE.
+            PushKind::Subscribe | PushKind::SSubscribe
+                if channel.awaits_confirmation.swap(false, Ordering::AcqRel) => {}
+            // redis-rs passes these to the oldest command in flight as its reply, right after this call.
+            PushKind::Subscribe
+            | PushKind::SSubscribe
+            | PushKind::PSubscribe
+            | PushKind::Unsubscribe
+            | PushKind::SUnsubscribe
+            | PushKind::PUnsubscribe => {
+                channel.trust.revoke();
                 self.lost(channel);
                 return true;
             }

@@ -126,7 +126,7 @@ pub(super) fn hung_up(error: &RedisError) -> bool {
 
 /// Whether a connection is of no use after an error over it.
 pub(super) fn breaks_connection(error: &StoreError) -> bool {
-    matches!(error.kind(), Disconnected | TimedOut | ReadOnly)
+    matches!(error.kind(), Disconnected | TimedOut | ReadOnly | Nonsense)
 }
 
 fn from_io(error: RedisError) -> StoreError {

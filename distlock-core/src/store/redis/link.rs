@@ -100,7 +100,12 @@ impl Inner {
             let connection = store.connection().await;
             let connection =
                 connection.inspect_err(|error| store.outage.no_connection(store.gate.address(), error))?;
-            operation(Link { store, connection, key, form }).await
+            let result = operation(Link { store, connection: Arc::clone(&connection), key, form }).await;
+            // A reply of the wrong type may be the reply to another command.
+            if result.as_ref().is_err_and(|error| error.kind() == StoreErrorKind::Nonsense) {
+                connection.distrust();
+            }
+            result
         })
     }
 

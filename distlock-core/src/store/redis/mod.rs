@@ -4,7 +4,8 @@
 //! - [`cluster`] is a store over one of these stores for each primary of a cluster.
 //! - [`queue`] grants a key and gives it up, by its wait queue if somebody waits. [`commands`] has the plain
 //!   commands of a lease, and [`holders`] reads holders and breaks a lock.
-//! - [`link`] is the way of one such operation to its key. [`connect`] gives the connections.
+//! - [`link`] is the way of one such operation to its key. [`connect`] gives the connections, and
+//!   [`trust`] tracks whether their replies can be used.
 //! - [`check`] finds out whether the server is fit for locks, and [`embargo`] when a restarted server or a
 //!   new primary may grant.
 //! - [`waiters`] are the owners that wait in queues. [`channel`] is what the server tells them.
@@ -163,6 +164,7 @@ mod queue;
 mod script;
 #[cfg(feature = "tls")]
 pub(crate) mod tls;
+mod trust;
 mod waiters;
 
 use channel::Listeners;

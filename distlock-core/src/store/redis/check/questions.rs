@@ -13,6 +13,7 @@ use super::{
         errors::{Denial, classify},
         keys,
         script::Script,
+        trust::untrusted_reply,
     },
     Server,
 };
@@ -122,6 +123,9 @@ pub(super) async fn ask<'a>(
     }
     let (sent, started) = (SystemTime::now(), Instant::now());
     let values = connection.req_packed_commands(&pipeline, 0, pipeline.len()).await.map_err(classify)?;
+    if values.iter().any(|value| matches!(value, Value::Push { .. })) {
+        return Err(classify(untrusted_reply()));
+    }
     let all =
         questions().zip(values.into_iter().map(|value| value.extract_error().map_err(classify))).collect();
     let mut answers =

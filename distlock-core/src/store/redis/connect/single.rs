@@ -149,6 +149,7 @@ impl PerRuntimeConnection {
         Ok(Arc::new(Connection {
             wire: Wire::Multiplexed(commands),
             silence: Some(Silence::new(Arc::clone(&self.route))),
+            trust: Some(channel.as_ref().map(|channel| channel.trust.clone()).unwrap_or_default()),
             grants_from,
             pool,
             channel,

@@ -34,6 +34,7 @@ use super::{
         embargo::GrantsFrom,
         errors::{classify, closed, closed_before, hung_up, is_answer},
         script::millis,
+        trust::{Trust, untrusted_reply},
     },
     Route,
     pool::{PROVEN_FOR, Pool},
@@ -45,6 +46,9 @@ use crate::error::StoreError;
 pub(crate) struct Connection {
     pub(super) wire: Wire,
     pub(super) silence: Option<Silence>,
+    /// `None` for the caller's own connection, which cannot be replaced, and for a pooled connection, which
+    /// is used by one task at a time.
+    pub(super) trust: Option<Trust>,
     /// When the server grants leases again; `None` without a delay.
     pub(in super::super) grants_from: Option<GrantsFrom>,
     /// Connections to the same server for commands that wait for replicas.
@@ -73,6 +77,7 @@ impl Connection {
         Self {
             wire,
             silence: None,
+            trust: None,
             grants_from: None,
             pool: None,
             channel: None,
@@ -84,6 +89,18 @@ impl Connection {
     /// A connection of this one's pool. If it breaks, this one is given up.
     pub(crate) fn over(&self, pooled: MultiplexedConnection) -> Arc<Self> {
         Arc::new(Self { give_up: Arc::clone(&self.give_up), ..Self::lent(pooled) })
+    }
+
+    /// Replaces the connection, and discards the replies to all commands that are in flight on it.
+    pub(crate) fn distrust(&self) {
+        if let Some(trust) = &self.trust {
+            trust.revoke();
+        }
+        (self.give_up)();
+    }
+
+    fn is_distrusted(&self) -> bool {
+        self.trust.as_ref().is_some_and(Trust::is_revoked)
     }
 
     /// Sends a command. An error that the server answers is a value.
@@ -114,6 +131,9 @@ impl Connection {
     /// Also that the connection is closed, if the server answers over another connection only. The command
     /// may have been executed.
     async fn answer<T>(&self, mut command: impl Future<Output = RedisResult<T>> + Unpin) -> RedisResult<T> {
+        if self.is_distrusted() {
+            return Err(closed_before());
+        }
         // A command that is sent is not answered within the poll that sends it. So the connection was closed
         // before, as servers do with idle ones.
         let mut is_first_poll = true;
@@ -136,6 +156,9 @@ impl Connection {
                 }
             }
         };
+        if self.is_distrusted() {
+            return Err(untrusted_reply());
+        }
         answer.inspect(|_| silence.heard.store(sent, Relaxed))
     }
 }
