@@ -215,6 +215,9 @@ fn is_lookup(error: &RedisError) -> bool {
     error.to_string().contains("failed to lookup address")
 }
 
+/// How a server says that it has reached `maxclients`.
+pub(super) const TOO_MANY_CLIENTS: &str = "max number of clients";
+
 const WRONG_LOGIN: &str = "the server refused the user name or password in the URL";
 
 /// The codes of answers that waiting does not mend. Any other code, known or not, may pass. `DENIED` is
@@ -227,7 +230,7 @@ const PASSING: [&str; 5] = ["OOM ", "MISCONF ", "NOREPLICAS ", "BUSY ", "UNKILLA
 /// Whether the same command may be answered otherwise a moment later.
 fn may_pass(code: &str, details: &str) -> bool {
     // Some answers have no code of their own. Dragonfly has none for a full memory.
-    let is_full = details.contains("max number of clients") || details.contains("Out of memory");
+    let is_full = details.contains(TOO_MANY_CLIENTS) || details.contains("Out of memory");
     is_full || !FINAL.contains(&code) || contains(details, &PASSING)
 }
 
@@ -255,6 +258,8 @@ fn from_reply(error: RedisError) -> StoreError {
              `redis://:password@host`",
         ),
         "WRONGPASS" => (Refused, WRONG_LOGIN),
+        // Envoy's `unsupported command 'NAME'`, which has no code of its own.
+        "unsupported" => return StoreError::new(Refused, told).because_of(Some(Denial::Command)),
         // The latter is what `DELEX .. IFEQ` says.
         _ if is("WRONGTYPE") || details.starts_with("Key should be of string type") => (
             WrongType,

@@ -17,6 +17,7 @@ use redis::aio::ConnectionLike;
 use super::{
     channel::Channel,
     errors::{NODE_OF_A_CLUSTER, Redirect, classify, closes_at_once},
+    keys,
     script::Abilities,
 };
 use crate::{
@@ -50,6 +51,15 @@ impl Server {
         Self { address: "own connection".to_owned(), settings, may_change: false, is_callers_own: true }
     }
 
+    /// The key and channel that probes use. It is never the name of a lock, because it has a single U+001F.
+    fn probe_key(&self) -> String {
+        let name = keys::channel(self.settings.namespace(), "check");
+        match self.settings.role {
+            Role::ClusterNode { slot } => keys::in_slot(name, slot),
+            _ => name,
+        }
+    }
+
     /// Whether the server is one of a cluster's, as far as its user knows.
     fn is_cluster_node(&self) -> bool {
         matches!(self.settings.role, Role::ClusterNode { .. })
@@ -73,8 +83,8 @@ pub(super) struct Gate {
     /// A connection has passed all checks, so that later ones only have their server's role checked. Set by
     /// the first one that passes, never cleared.
     has_passed: AtomicBool,
-    /// A proxy before the server closes connections at a question, so that nothing is asked but a node's
-    /// start. Set when that turns out, never cleared.
+    /// The latest connection was admitted without the check, because connections closed during the check.
+    /// Cleared when a later connection passes the check.
     asks_nothing: AtomicBool,
     /// What the latest check of everything has found. Set by each of them.
     latest: Mutex<Option<ServerDiagnosis>>,
@@ -119,11 +129,17 @@ impl Gate {
         C: ConnectionLike + Send,
         F: Future<Output = Result<(C, Option<Arc<Channel>>), StoreError>>,
     {
-        for _ in 0..2 {
+        // Behind a proxy that is known to hang up, one attempt shows whether it still does.
+        let attempts = if self.asks_nothing.load(Ordering::Relaxed) { 1 } else { 2 };
+        for _ in 0..attempts {
             let (mut connection, channel) = connect().await?;
             match self.check(&mut connection).await {
                 Err(error) if error.kind() == StoreErrorKind::Disconnected => {}
-                info => return Ok((connection, channel, info?)),
+                Err(error) => return Err(error),
+                Ok(info) => {
+                    self.asks_nothing.store(false, Ordering::Relaxed);
+                    return Ok((connection, channel, info));
+                }
             }
         }
         let (mut connection, channel) = connect().await?;
@@ -135,17 +151,17 @@ impl Gate {
     async fn check(&self, connection: &mut impl ConnectionLike) -> Result<String, StoreError> {
         if self.has_passed.load(Ordering::Relaxed) && !self.server.may_change {
             // A failover may have put a replica behind the address.
-            let answers = questions::ask(connection, &self.server, &[Question::Info]).await?;
-            if let Some(error) = answers.error(Question::Info).filter(|error| error.is_transient()) {
-                return Err(error.clone());
+            let mut answers = questions::ask(connection, &self.server, &[Question::Info]).await?;
+            if answers.error(Question::Info).is_some_and(|error| error.denial().is_none()) {
+                // Proxies reject INFO in words of their own. As on the first connection, GET shows whether
+                // the server is failing.
+                answers = questions::ask(connection, &self.server, &[Question::Info, Question::Get]).await?;
+                self.require_service(&answers)?;
             }
             return match findings::role(&answers) {
                 (CheckState::Broken, finding) => Err(StoreError::new(StoreErrorKind::ReadOnly, finding)),
                 _ => Ok(answers.info),
             };
-        }
-        if self.asks_nothing.load(Ordering::Relaxed) {
-            return self.ask_start(connection).await;
         }
         let answers = questions::ask_everything(connection, &self.server).await?;
         let diagnosis = findings::diagnosis(&answers);
@@ -160,13 +176,7 @@ impl Gate {
         if self.server.is_callers_own && is_cluster && questions::is_moved(connection).await? {
             return Err(StoreError::new(StoreErrorKind::Unfit, NODE_OF_A_CLUSTER));
         }
-        if let Some(error) = answers.failure() {
-            // The slots of a cluster may have moved since the server was found.
-            let is_redirected = error.cause::<Redirect>().is_some_and(|redirect| *redirect != Redirect::Down);
-            if !is_redirected || !self.server.is_cluster_node() {
-                return Err(error.clone());
-            }
-        }
+        self.require_service(&answers)?;
         self.note_rights(&answers);
         let (has_delifeq, has_delex) = answers.deletes();
         self.abilities.note_deletes(has_delifeq, has_delex);
@@ -176,6 +186,17 @@ impl Gate {
             }
         }
         Ok(answers.info)
+    }
+
+    /// Fails if the server cannot serve commands, for example because it is loading its data.
+    fn require_service(&self, answers: &Answers) -> Result<(), StoreError> {
+        answers.failure().filter(|error| !self.is_redirect(error)).cloned().map_or(Ok(()), Err)
+    }
+
+    /// Whether the slot of the probe's key has moved since this node of a cluster was found.
+    fn is_redirect(&self, error: &StoreError) -> bool {
+        self.server.is_cluster_node()
+            && error.cause::<Redirect>().is_some_and(|redirect| *redirect != Redirect::Down)
     }
 
     /// Asks only when the server was started, and only if that matters. A refusal is an empty answer.
@@ -212,15 +233,15 @@ impl Gate {
         self.lacks_queues.store(lacks_queues, Ordering::Relaxed);
     }
 
-    /// Called with a new connection after a proxy before the server has closed two at a question. Only makes
-    /// sure that the server answers and runs scripts, and from then on asks only for its start. Gives back
-    /// the answer to that, as [`check`](Self::check) does.
+    /// Called with a new connection after a proxy has closed connections during the check. Only verifies that
+    /// the server responds and runs scripts. Returns the reply to INFO, as [`check`](Self::check) does.
     ///
     /// # Errors
     /// If it runs none, so that no lock could be given back.
     async fn ask_little(&self, connection: &mut impl ConnectionLike) -> Result<String, StoreError> {
         redis::cmd("PING").exec_async(connection).await.map_err(classify)?;
-        let script = redis::cmd("EVAL").arg("return 1").arg(0).exec_async(connection).await;
+        let key = self.server.probe_key();
+        let script = redis::cmd("EVAL").arg("return 1").arg(1).arg(key).exec_async(connection).await;
         match script.map_err(classify) {
             Err(error) if error.kind() == StoreErrorKind::Disconnected => {
                 let detail =
@@ -230,7 +251,9 @@ impl Gate {
                     StoreError::new(StoreErrorKind::Unavailable, detail).because_of(Some(Denial::Command))
                 );
             }
-            Err(error) if error.kind() != StoreErrorKind::Refused => return Err(error),
+            Err(error) if error.kind() != StoreErrorKind::Refused && !self.is_redirect(&error) => {
+                return Err(error);
+            }
             _ => self.asks_nothing.store(true, Ordering::Relaxed),
         }
         match self.ask_start(connection).await {

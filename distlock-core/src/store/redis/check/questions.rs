@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     error::{StoreError, StoreErrorKind},
-    store::{ClockDifference, settings::Role},
+    store::ClockDifference,
     token::Label,
 };
 
@@ -143,12 +143,7 @@ pub(super) fn commands_in_scripts() -> impl Iterator<Item = &'static str> {
 
 impl Question {
     fn command(self, server: &Server) -> Cmd {
-        // The name of the key and of the channel. It is never that of a lock, because it has a single U+001F.
-        let mut name = keys::channel(server.settings.namespace(), "check");
-        if let Role::ClusterNode { slot } = server.settings.role {
-            name = keys::in_slot(name, slot);
-        }
-        let name = &*name;
+        let name = &*server.probe_key();
         let words: &[&str] = match self {
             Self::Info => &["INFO"],
             Self::ConfigOfSnapshots => &["CONFIG", "GET", "save"],
@@ -158,8 +153,8 @@ impl Question {
             Self::Pttl => &["PTTL", name],
             // Refused, because the time is not a number.
             Self::Set => &["SET", name, "", "PX", "x"],
-            // Refused, because no script has this hash.
-            Self::EvalSha => &["EVALSHA", "0000000000000000000000000000000000000000", "0"],
+            // Refused, because no script has this hash. Proxies need a key to route a script.
+            Self::EvalSha => &["EVALSHA", "0000000000000000000000000000000000000000", "1", name],
             Self::Eval => &["EVAL", CHECK_LUA, "1", name, name],
             Self::Tracking => &["CLIENT", "TRACKING", "OFF"],
             Self::Caching => &["CLIENT", "CACHING", "YES"],

@@ -22,7 +22,7 @@ use self::{
     endpoint::{Endpoint, Place},
     sentinel::{Sentinels, SwitchListener},
 };
-use super::errors::{Denial, closed, hung_up, is_answer, words_of};
+use super::errors::{Denial, TOO_MANY_CLIENTS, closed, hung_up, is_answer, words_of};
 use crate::{error::StoreError, seam, store::settings::Settings};
 
 #[cfg(feature = "credentials")]
@@ -50,6 +50,11 @@ impl Way {
     /// Without the introduction by `CLIENT SETINFO`, at which some proxies close the connection.
     fn without_introduction(self) -> Self {
         self.with(RedisConnectionInfo::set_skip_set_lib_name)
+    }
+
+    /// By RESP2, even if the caller's client is set to RESP3.
+    fn by_resp2(self) -> Self {
+        self.with(|login| login.set_protocol(ProtocolVersion::RESP2))
     }
 
     /// By RESP3, which has messages beside answers. This takes them.
@@ -97,20 +102,34 @@ impl Way {
         // HELLO accepts any password of a user that has none, and AUTH refuses it.
         let password = login.password().filter(|_| login.username().is_none());
         let hello = |login: RedisConnectionInfo| login.set_protocol(ProtocolVersion::RESP3).set_db(0);
-        let asked = async {
-            let mut connection = self.clone().with(hello).without_introduction().open().await?;
-            match password {
-                Some(password) => cmd("AUTH").arg(password).exec_async(&mut connection).await,
-                None => Ok(()),
-            }
+        let mut connection = match self.clone().with(hello).without_introduction().open().await {
+            Ok(connection) => connection,
+            Err(told) if is_answer(&told) && !rejects_hello(&told) => return told,
+            Err(_) => return error,
         };
-        match asked.await {
+        let authenticated = match password {
+            Some(password) => cmd("AUTH").arg(password).exec_async(&mut connection).await,
+            None => Ok(()),
+        };
+        match authenticated {
             Ok(()) if hung_up(&error) => error,
             Ok(()) => closed("the server refused the user once, and accepts it now"),
-            Err(told) if is_answer(&told) && !is_about_hello(&told) => told,
+            Err(told) if is_answer(&told) => told,
             Err(_) => error,
         }
     }
+}
+
+/// Whether RESP2 is worth a try after this error from a RESP3 handshake.
+///
+/// Proxies reject `HELLO` in many ways: Envoy even replies NOAUTH to a correct password. So every error reply
+/// counts, except for a wrong password, a full server and protected mode, which RESP2 would only hide.
+pub(super) fn rejects_hello(error: &RedisError) -> bool {
+    // In a handshake, redis-rs keeps the server's error for HELLO only, and not for SELECT.
+    let is_reply_to_hello = error.clone().into_server_errors().is_some();
+    let rejects_client =
+        matches!(error.code(), Some("WRONGPASS" | "DENIED")) || words_of(error).contains(TOO_MANY_CLIENTS);
+    is_about_hello(error) || is_reply_to_hello && !rejects_client
 }
 
 /// Whether an answer refuses `HELLO` as such. A proxy may not know it, and a server may forbid it.

@@ -21,6 +21,7 @@ use super::{
     },
     Route, Way, is_about_hello,
     pool::Pool,
+    rejects_hello,
     wire::{Connection, Silence, Wire},
 };
 use crate::{
@@ -166,7 +167,7 @@ impl PerRuntimeConnection {
         loop {
             let way = if manners == ALL { way.clone() } else { way.clone().without_introduction() };
             let (way, channel) = if manners == WITHOUT_MESSAGES {
-                (way, None)
+                (way.by_resp2(), None)
             } else {
                 let channel = Channel::new(self.route.settings.namespace());
                 (way.telling(self.hears(&channel)), Some(channel))
@@ -174,6 +175,10 @@ impl PerRuntimeConnection {
             match way.connect().await {
                 Err(error) if manners < WITHOUT_MESSAGES && is_about_hello(&error) => {
                     (manners, most) = (WITHOUT_MESSAGES, WITHOUT_MESSAGES);
+                }
+                // This error may be temporary, so the next connection tries RESP3 again.
+                Err(error) if manners < WITHOUT_MESSAGES && rejects_hello(&error) => {
+                    manners = WITHOUT_MESSAGES
                 }
                 Err(error) if manners < WITHOUT_MESSAGES && hung_up(&error) => manners += 1,
                 connected => {
