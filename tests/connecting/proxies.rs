@@ -1,15 +1,16 @@
 //! Proxies that hang up on a command that they do not know, in place of refusing it.
 
 use std::{
-    sync::atomic::{AtomicBool, Ordering},
+    sync::atomic::{AtomicBool, AtomicU32, Ordering},
     time::Duration,
 };
 
 use distlock::LockManager;
 use test_support::{RedisServer, RewritingProxy, Words, in_time};
 use tokio::time::sleep;
+use tracing::subscriber::set_default;
 
-use crate::{SOON, works};
+use crate::{SOON, warnings::Warnings, works};
 
 /// Starts a proxy that closes a connection over which one of the words is sent.
 async fn hangs_up_on(hated: &'static [&'static str], server: u16) -> RewritingProxy {
@@ -46,8 +47,26 @@ async fn a_connection_that_breaks_during_the_check_does_not_end_the_check() {
 }
 
 #[tokio::test]
+async fn a_check_that_was_skipped_after_hang_ups_runs_on_the_next_connection() {
+    let server = RedisServer::start_with(&["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru"]);
+    let checks = AtomicU32::new(0);
+    let hangs_up_twice = move |words: Words| {
+        let hangs_up = words[0] == b"INFO" && checks.fetch_add(1, Ordering::Relaxed) < 2;
+        if hangs_up { Words::new() } else { words }
+    };
+    let proxy = RewritingProxy::to(server.port(), hangs_up_twice).await;
+    let log = Warnings::default();
+    let _guard = set_default(log.clone());
+    let locks = LockManager::connect(proxy.url()).await.unwrap();
+    assert!(!log.take().concat().contains("allkeys-lru"), "the check was skipped");
+    server.close_connections().await;
+    works(&locks).await;
+    assert!(log.take().concat().contains("allkeys-lru"));
+}
+
+#[tokio::test]
 async fn waiters_poll_behind_a_proxy_that_hangs_up_on_a_command_of_theirs() {
-    for words in [&["HELLO"][..], &["CLIENT"], &["TRACKING"], &["HELLO", "CLIENT"]] {
+    for words in [&["HELLO"][..], &["CLIENT"], &["TRACKING"], &["SUBSCRIBE"], &["HELLO", "CLIENT"]] {
         let server = RedisServer::start();
         let proxy = hangs_up_on(words, server.port()).await;
         let url = proxy.url();

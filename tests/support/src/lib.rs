@@ -13,6 +13,7 @@ mod redis_cluster;
 mod redis_server;
 mod rewriting_proxy;
 mod sentinels;
+mod twemproxy;
 mod wait;
 
 pub use cluster_faults::Role;
@@ -24,4 +25,5 @@ pub use redis_cluster::RedisCluster;
 pub use redis_server::{RedisServer, free_port};
 pub use rewriting_proxy::{RewritingProxy, Words};
 pub use sentinels::Watched;
+pub use twemproxy::Twemproxy;
 pub use wait::{eventually, in_time};

@@ -59,10 +59,16 @@ impl RewritingProxy {
         format!("redis://{}/", self.address)
     }
 
+    /// Returns the port that the proxy listens on.
+    #[must_use]
+    pub fn port(&self) -> u16 {
+        self.address.port()
+    }
+
     /// A command that answers this error.
     #[must_use]
     pub fn error(text: &str) -> Words {
-        ["EVAL", &format!("return redis.error_reply('{text}')"), "0"]
+        ["EVAL", &format!("return redis.error_reply([[{text}]])"), "0"]
             .map(|word| word.as_bytes().to_vec())
             .into()
     }

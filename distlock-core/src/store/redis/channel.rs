@@ -11,12 +11,12 @@ use std::{
     },
 };
 
-use redis::{PushInfo, PushKind, RedisResult, Value, aio::ConnectionLike, cmd};
+use redis::{PushInfo, PushKind, RedisResult, ToRedisArgs, Value, aio::ConnectionLike, cmd};
 use tokio::sync::{Notify, OnceCell};
 
 use super::{
-    errors::classify,
     keys::{self, RedisKey},
+    subscriptions::Subscriptions,
     trust::Trust,
     waiters::Waiters,
 };
@@ -30,13 +30,15 @@ pub(crate) struct Channel {
     /// The pub/sub channel. A connection that replaces this one has another, so that a message cannot come
     /// over the wrong one.
     pub(super) name: Arc<str>,
-    /// SUBSCRIBE was sent. Set by the first waiter, cleared if the server refuses it.
+    /// SUBSCRIBE was sent. Set by the first waiter, cleared if the subscription fails.
     is_subscribed: AtomicBool,
     /// SUBSCRIBE was sent, and the push that confirms it has not arrived.
     awaits_confirmation: AtomicBool,
     /// Whether the server tells of changed keys. Asked once.
     tracks: OnceCell<bool>,
     pub(super) trust: Trust,
+    /// Shared by all connections to the server.
+    pub(super) subscriptions: Arc<Subscriptions>,
 }
 
 /// Where the messages of all connections of a store go.
@@ -47,10 +49,10 @@ pub(super) struct Listeners {
 }
 
 impl Channel {
-    pub(super) fn new(namespace: &str) -> Arc<Self> {
+    pub(super) fn new(namespace: &str, subscriptions: Arc<Subscriptions>) -> Arc<Self> {
         let name = keys::channel(namespace, seam::random_uuid()).into();
         let (is_subscribed, awaits_confirmation, tracks, trust) = Default::default();
-        Arc::new(Self { name, is_subscribed, awaits_confirmation, tracks, trust })
+        Arc::new(Self { name, is_subscribed, awaits_confirmation, tracks, trust, subscriptions })
     }
 
     pub(super) fn is_subscribed(&self) -> bool {
@@ -58,19 +60,22 @@ impl Channel {
     }
 
     /// Subscribes the connection, unless that was done before. The server does it before any later command.
+    /// `key` is any key on this server.
     pub(super) async fn subscribe(
         &self,
         connection: &mut (impl ConnectionLike + Send),
+        key: impl ToRedisArgs,
     ) -> Result<(), StoreError> {
         if self.is_subscribed.swap(true, Ordering::Relaxed) {
             return Ok(());
         }
         self.awaits_confirmation.store(true, Ordering::Release);
-        let subscribed = cmd("SUBSCRIBE").arg(&*self.name).exec_async(connection).await;
-        subscribed.map_err(|error| {
+        // Boxed, because only the first waiter of a connection gets here.
+        let subscribed =
+            Box::pin(self.subscriptions.subscribe(connection, &self.trust, &self.name, key)).await;
+        subscribed.inspect_err(|_| {
             self.awaits_confirmation.store(false, Ordering::Release);
             self.is_subscribed.store(false, Ordering::Relaxed);
-            classify(error)
         })
     }
 

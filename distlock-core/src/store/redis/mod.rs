@@ -8,7 +8,8 @@
 //!   [`trust`] tracks whether their replies can be used.
 //! - [`check`] finds out whether the server is fit for locks, and [`embargo`] when a restarted server or a
 //!   new primary may grant.
-//! - [`waiters`] are the owners that wait in queues. [`channel`] is what the server tells them.
+//! - [`waiters`] are the owners that wait in queues. [`channel`] is what the server tells them, and
+//!   [`subscriptions`] detects proxies that break it.
 //! - [`script`] has the Lua, [`keys`] the names of a lock's keys, and `tls` certificates of the user's own.
 //!   [`errors`] says what a failure means, and what a cluster's server answers.
 
@@ -162,6 +163,7 @@ mod keys;
 mod link;
 mod queue;
 mod script;
+mod subscriptions;
 #[cfg(feature = "tls")]
 pub(crate) mod tls;
 mod trust;
@@ -365,12 +367,7 @@ impl<C: Connector> Store for RedisStore<C> {
 
     fn diagnose(&self) -> DiagnosisFuture {
         let inner = Arc::clone(&self.inner);
-        Box::pin(async move {
-            Diagnosis::new(vec![match inner.connection().await {
-                Ok(connection) => inner.gate.diagnose(&mut &*connection, connection.channel.as_deref()).await,
-                Err(error) => inner.gate.without_connection(&error),
-            }])
-        })
+        Box::pin(async move { Diagnosis::new(vec![inner.gate.diagnose(&inner.connections).await]) })
     }
 
     fn list(&self, namespace: &str, prefix: &str) -> HolderPages {

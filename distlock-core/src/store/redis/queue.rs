@@ -198,13 +198,14 @@ impl Link {
     }
 
     async fn enqueue(&self, wish: Wish, since: Instant, channel: &Channel) -> Result<Acquired> {
+        channel.subscriptions.require_working()?;
         let (owner, sent) = (&wish.owner, Moment::now());
         let entry = self.entry(wish, sent.at - since, &channel.name);
         // Before the server can have anything to tell.
         let before = self.waiters().asks(owner, wish.ttl, Some(entry.clone()), &channel.name);
         // Both go in one round trip, and the server subscribes the connection first.
         let (subscribed, answer) =
-            join(channel.subscribe(&mut &*self.connection), self.ask(&entry, before)).await;
+            join(channel.subscribe(&mut &*self.connection, self.lock()), self.ask(&entry, before)).await;
         let (standing, answer) = answer?;
         match standing {
             Standing::Holds => {

@@ -221,6 +221,11 @@ fn rights(answers: &Answers) -> Vec<Right> {
     let mut rights: Vec<_> = asked
         .map(|(question, name, purpose)| Right::new(name, purpose, !answers.forbids(question)))
         .collect();
+    if answers.uses_resp2 {
+        // A proxy may reject `HELLO 3` in any words, and even accept the probe.
+        rights.retain(|right| right.command != "HELLO");
+        rights.push(Right::new("HELLO", WAITERS, false));
+    }
     rights.push(Right::new("EVAL", LOCKS, !answers.refuses_eval()));
     rights.push(Right::new("EVALSHA", LOCKS, !answers.refuses_script(Question::EvalSha)));
     for name in answers.denied_to_scripts.iter().flat_map(|_| commands_in_scripts()) {
@@ -238,12 +243,9 @@ fn rights(answers: &Answers) -> Vec<Right> {
         }
     }
     if let Some(subscribed) = &answers.subscribed {
-        // A server looks at the channel only if it allows the command.
-        rights.push(Right::new(
-            "SUBSCRIBE",
-            WAITERS,
-            subscribed.is_ok() || denies_subscribed_channel(answers),
-        ));
+        // A server looks at the channel only if it allows the command. Other failures are not about the ACL.
+        let is_forbidden = subscribed.as_ref().is_err_and(|error| error.denial() == Some(Denial::Command));
+        rights.push(Right::new("SUBSCRIBE", WAITERS, !is_forbidden));
     }
     rights
 }
@@ -331,6 +333,9 @@ fn waiters(answers: &Answers) -> Finding {
     }
     if let Some(finding) = missing(answers, WAITERS, "waiters poll") {
         return weak(finding);
+    }
+    if let Some(Err(error)) = &answers.subscribed {
+        return weak(format!("waiters poll: {error}"));
     }
     if answers.denied_to_scripts.is_none() && !is_quorum_node {
         return unknown("the server does not say whether it can have wait queues");

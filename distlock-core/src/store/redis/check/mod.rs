@@ -4,7 +4,8 @@
 //! taken, by questions that change nothing. A question that the server does not answer leaves a check
 //! unknown, and is never an error.
 //!
-//! [`questions`] has the questions, and [`findings`] says what the answers mean.
+//! [`questions`] has the questions, and [`findings`] says what the answers mean. [`diagnose`] runs the
+//! check on demand, with some more probes.
 
 use std::sync::{
     Arc,
@@ -31,6 +32,7 @@ use crate::{
     sync::Mutex,
 };
 
+mod diagnose;
 mod findings;
 mod questions;
 
@@ -262,38 +264,8 @@ impl Gate {
         }
     }
 
-    /// Asks everything over a connection, also whether it may be told of hand-overs over its channel.
-    pub(super) async fn diagnose(
-        &self,
-        connection: &mut (impl ConnectionLike + Send),
-        channel: Option<&Channel>,
-    ) -> ServerDiagnosis {
-        let mut answers = match questions::ask_everything(connection, &self.server).await {
-            Ok(answers) => answers,
-            Err(error) => return self.without_connection(&error),
-        };
-        if !self.server.is_quorum_node()
-            && let Some(channel) = channel
-        {
-            // One that was not answered says nothing of the access rules.
-            let subscribed = channel.subscribe(connection).await;
-            answers.subscribed =
-                Some(subscribed).filter(|answer| !answer.as_ref().is_err_and(StoreError::is_transient));
-        }
-        let mut diagnosis = findings::diagnosis(&answers);
-        // It may pass, so `connect` does not ask for it.
-        if let Some(refusal) = answers.error(Question::Set)
-            && refusal.kind() == StoreErrorKind::Unavailable
-            && let Some(role) = diagnosis.checks.iter_mut().find(|check| check.subject == CheckSubject::Role)
-        {
-            role.state = CheckState::Broken;
-            role.finding = format!("no lock can be taken at the moment: {refusal}");
-        }
-        diagnosis
-    }
-
     /// What is known of a server to which no connection could be made.
-    pub(super) fn without_connection(&self, error: &StoreError) -> ServerDiagnosis {
+    fn without_connection(&self, error: &StoreError) -> ServerDiagnosis {
         let explains =
             |latest: &ServerDiagnosis| latest.checks.iter().any(|check| check.state == CheckState::Broken);
         let latest = self

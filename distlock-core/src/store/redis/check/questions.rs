@@ -66,6 +66,8 @@ pub(super) struct Answers<'a> {
     pub(super) clock: Option<ClockDifference>,
     /// The answer to SUBSCRIBE, which only a diagnosis asks for.
     pub(super) subscribed: Option<Result<(), StoreError>>,
+    /// The connection has fallen back to RESP2. Only a diagnosis sets this.
+    pub(super) uses_resp2: bool,
 }
 
 /// Asks everything, in one round trip. Where scripts cannot release or renew, a second round trip asks for
@@ -92,6 +94,15 @@ pub(super) async fn ask_everything<'a>(
     Ok(answers)
 }
 
+/// Sends only the probes that name a key. A proxy that routes by key, such as twemproxy, hangs up on the others.
+pub(super) async fn ask_with_keys<'a>(
+    connection: &mut impl ConnectionLike,
+    server: &'a Server,
+) -> Result<Answers<'a>, StoreError> {
+    use Question::{Eval, EvalSha, Get, Pttl, Release, Set};
+    send(connection, server, &[Get, Pttl, Set, EvalSha, Eval, Release]).await
+}
+
 /// Whether the connection does not follow a key of a cluster to its node. Asks for some keys of different
 /// slots: a node may have some of them itself.
 ///
@@ -116,9 +127,18 @@ pub(super) async fn ask<'a>(
 ) -> Result<Answers<'a>, StoreError> {
     // A caller's own connection keeps its name.
     let name = (!server.is_callers_own).then_some(Question::SetName);
-    let questions = || questions.iter().copied().chain(name);
+    let questions: Vec<_> = questions.iter().copied().chain(name).collect();
+    send(connection, server, &questions).await
+}
+
+/// Sends these probes in one round trip.
+async fn send<'a>(
+    connection: &mut impl ConnectionLike,
+    server: &'a Server,
+    questions: &[Question],
+) -> Result<Answers<'a>, StoreError> {
     let mut pipeline = Pipeline::new();
-    for question in questions() {
+    for question in questions {
         pipeline.add_command(question.command(server));
     }
     let (sent, started) = (SystemTime::now(), Instant::now());
@@ -126,10 +146,20 @@ pub(super) async fn ask<'a>(
     if values.iter().any(|value| matches!(value, Value::Push { .. })) {
         return Err(classify(untrusted_reply()));
     }
-    let all =
-        questions().zip(values.into_iter().map(|value| value.extract_error().map_err(classify))).collect();
-    let mut answers =
-        Answers { server, all, info: String::new(), denied_to_scripts: None, clock: None, subscribed: None };
+    let all = questions
+        .iter()
+        .copied()
+        .zip(values.into_iter().map(|value| value.extract_error().map_err(classify)))
+        .collect();
+    let mut answers = Answers {
+        server,
+        all,
+        info: String::new(),
+        denied_to_scripts: None,
+        clock: None,
+        subscribed: None,
+        uses_resp2: false,
+    };
     answers.info = answers.read(Question::Info).unwrap_or_default();
     answers.denied_to_scripts = answers.find_denied_to_scripts();
     answers.clock = answers.clock(sent, started.elapsed());

@@ -18,6 +18,7 @@ use super::{
         check::Gate,
         embargo::LastStart,
         errors::{hung_up, while_connecting},
+        subscriptions::Subscriptions,
     },
     Route, Way, is_about_hello,
     pool::Pool,
@@ -86,6 +87,7 @@ pub struct PerRuntimeConnection {
     manners: AtomicU8,
     /// Who hears what the server tells.
     listeners: Listeners,
+    subscriptions: Arc<Subscriptions>,
 }
 
 /// By RESP3, which has messages beside answers, and with `CLIENT SETINFO`.
@@ -101,8 +103,8 @@ type Cell = Arc<OnceCell<Arc<Connection>>>;
 
 impl PerRuntimeConnection {
     pub(in super::super) fn new(route: Route, listeners: Listeners) -> Self {
-        let (connections, last_start, manners) = Default::default();
-        Self { route: Arc::new(route), connections, last_start, manners, listeners }
+        let (connections, last_start, manners, subscriptions) = Default::default();
+        Self { route: Arc::new(route), connections, last_start, manners, listeners, subscriptions }
     }
 
     /// Makes the cell's connection, or waits for the caller that does.
@@ -169,7 +171,7 @@ impl PerRuntimeConnection {
             let (way, channel) = if manners == WITHOUT_MESSAGES {
                 (way.by_resp2(), None)
             } else {
-                let channel = Channel::new(self.route.settings.namespace());
+                let channel = Channel::new(self.route.settings.namespace(), Arc::clone(&self.subscriptions));
                 (way.telling(self.hears(&channel)), Some(channel))
             };
             match way.connect().await {

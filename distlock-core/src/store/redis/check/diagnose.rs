@@ -1,0 +1,68 @@
+//! The check on demand, for `LockManager::diagnose` and `distlock doctor`.
+//!
+//! A proxy may close the connection on a probe. Each such probe has its own round trip, and the next probe gets
+//! a new connection.
+
+use std::sync::atomic::Ordering;
+
+use super::{
+    super::{connect::single::Connections, subscriptions::MAX_HANG_UPS},
+    Gate, findings,
+    questions::{self, Answers, Question},
+};
+use crate::{
+    error::{StoreError, StoreErrorKind},
+    store::{CheckState, CheckSubject, ServerDiagnosis},
+};
+
+impl Gate {
+    /// Checks the server, including whether waiters can be notified.
+    pub(in super::super) async fn diagnose(&self, connections: &Connections) -> ServerDiagnosis {
+        let mut answers = match self.probe(connections).await {
+            Ok(answers) => answers,
+            Err(error) => return self.without_connection(&error),
+        };
+        if !self.server.is_quorum_node() && answers.failure().is_none() {
+            answers.subscribed = self.probe_subscription(connections).await;
+        }
+        let mut diagnosis = findings::diagnosis(&answers);
+        // It may pass, so `connect` does not ask for it.
+        if let Some(refusal) = answers.error(Question::Set)
+            && refusal.kind() == StoreErrorKind::Unavailable
+            && let Some(role) = diagnosis.checks.iter_mut().find(|check| check.subject == CheckSubject::Role)
+        {
+            role.state = CheckState::Broken;
+            role.finding = format!("no lock can be taken at the moment: {refusal}");
+        }
+        diagnosis
+    }
+
+    /// Sends the probes of the first connection, or as many of them as a proxy lets through.
+    async fn probe(&self, connections: &Connections) -> Result<Answers<'_>, StoreError> {
+        let connection = connections.get(self).await?;
+        let mut answers = if self.asks_nothing.load(Ordering::Relaxed) {
+            questions::ask_with_keys(&mut &*connection, &self.server).await?
+        } else {
+            questions::ask_everything(&mut &*connection, &self.server).await?
+        };
+        answers.uses_resp2 = connection.channel.is_none() && !self.server.is_callers_own;
+        Ok(answers)
+    }
+
+    /// Subscribes as a waiter would. Returns `None` if the result is unknown.
+    async fn probe_subscription(&self, connections: &Connections) -> Option<Result<(), StoreError>> {
+        for _ in 0..MAX_HANG_UPS {
+            let connection = connections.get(self).await.ok()?;
+            let channel = connection.channel.as_ref()?;
+            let mut subscribed = channel.subscriptions.require_working();
+            if subscribed.is_ok() {
+                subscribed = channel.subscribe(&mut &*connection, self.server.probe_key()).await;
+            }
+            match subscribed {
+                Err(error) if error.is_transient() => (connection.give_up)(),
+                subscribed => return Some(subscribed),
+            }
+        }
+        None
+    }
+}

@@ -1,0 +1,127 @@
+//! Proxies and managed services that people use, or mocks that reply in their words.
+
+use std::time::Duration;
+
+use distlock::{CheckState, CheckSubject, LockManager};
+use test_support::{RedisServer, RewritingProxy, Twemproxy, Words, eventually, in_time};
+use tokio::time::sleep;
+
+use crate::{SOON, works};
+
+/// Checks that a lock is renewed in the background, and that a fenced waiter gets it after its release.
+async fn locks_work_through(url: &str, server: &RedisServer) {
+    const TTL: Duration = Duration::from_secs(3);
+    let locks = LockManager::connect(url).await.unwrap();
+    works(&locks).await;
+    let held = locks.lock("k").ttl(TTL).acquire().await.unwrap();
+    let elsewhere = LockManager::connect(url).await.unwrap();
+    let waiter = tokio::spawn(elsewhere.lock("k").fenced().wait(SOON * 2).acquire());
+    sleep(TTL + TTL / 4).await;
+    assert!(held.is_held(), "the lease was not renewed");
+    assert!(!waiter.is_finished(), "{:?}", waiter.await);
+    held.release().await.unwrap();
+    in_time(SOON, waiter).await.unwrap().unwrap().release().await.unwrap();
+    assert!(!server.has("lock:k").await);
+}
+
+/// Checks that the diagnosis finds locks and fencing usable, and reports that waiters poll.
+async fn diagnosis_reports_polling(url: &str) {
+    let diagnosis = LockManager::connect(url).await.unwrap().diagnose().await;
+    assert_eq!(diagnosis.worst(), Some(CheckState::Weak), "{diagnosis}");
+    let check = |subject| diagnosis.servers[0].check(subject).unwrap();
+    assert_eq!(check(CheckSubject::Commands).state, CheckState::Ok, "{diagnosis}");
+    assert_eq!(check(CheckSubject::Fencing).state, CheckState::Ok, "{diagnosis}");
+    assert!(check(CheckSubject::Waiters).finding.contains("waiters poll"), "{diagnosis}");
+}
+
+fn is_script_without_keys(words: &Words) -> bool {
+    words[0].starts_with(b"EVAL") && words[2] == b"0"
+}
+
+/// The service presents itself as a cluster of one node.
+#[tokio::test]
+async fn locks_work_on_a_mock_of_elasticache_serverless() {
+    let server = RedisServer::start_node_of_a_cluster();
+    let proxy = RewritingProxy::to(server.port(), |words| {
+        if is_script_without_keys(&words) {
+            RewritingProxy::error("ERR Lua scripts without any input keys are not supported.")
+        } else {
+            words
+        }
+    })
+    .await;
+    server.command::<()>(&["CONFIG", "SET", "cluster-announce-port", &proxy.port().to_string()]).await;
+    let slots: Vec<_> = (0..16_384).map(|slot: u16| slot.to_string()).collect();
+    let words = ["CLUSTER", "ADDSLOTS"].into_iter().chain(slots.iter().map(String::as_str));
+    server.command::<()>(&words.collect::<Vec<_>>()).await;
+    eventually(SOON, async || server.command::<String>(&["CLUSTER", "INFO"]).await.contains("state:ok"))
+        .await;
+
+    let url = format!("redis-cluster://127.0.0.1:{}", proxy.port());
+    locks_work_through(&url, &server).await;
+    let diagnosis = LockManager::connect(&url).await.unwrap().diagnose().await;
+    assert!(diagnosis.servers[0].rights.iter().all(|right| right.is_allowed), "{diagnosis}");
+}
+
+/// twemproxy closes the connection on a command that it cannot route by a key. The mock always runs, and the
+/// real program runs too where it is installed.
+#[tokio::test]
+async fn locks_work_behind_twemproxy() {
+    let server = RedisServer::start();
+    let mock = RewritingProxy::to(server.port(), |words| {
+        let supported = ["PING", "GET", "SET", "PTTL", "EXISTS", "ZCARD", "EVAL", "EVALSHA"];
+        let is_supported = supported.iter().any(|name| name.as_bytes() == words[0]);
+        if is_supported && !is_script_without_keys(&words) { words } else { Words::new() }
+    })
+    .await;
+    let real = Twemproxy::to(server.port()).await;
+    for url in real.iter().map(Twemproxy::url).chain([mock.url()]) {
+        println!("through {url}; the mock is {}", mock.url());
+        locks_work_through(&url, &server).await;
+        diagnosis_reports_polling(&url).await;
+    }
+}
+
+/// Replies as older versions of Envoy do. Before AUTH, the server's own NOAUTH stands in for Envoy's.
+async fn envoy(server: &RedisServer) -> RewritingProxy {
+    RewritingProxy::to(server.port(), |words| match &*String::from_utf8_lossy(&words[0]) {
+        "AUTH" | "PING" | "GET" | "SET" | "PTTL" | "EXISTS" | "ZCARD" | "EVAL" | "EVALSHA" => words,
+        _ if words.len() == 1 => RewritingProxy::error("invalid request"),
+        name => RewritingProxy::error(&format!("unsupported command '{name}'")),
+    })
+    .await
+}
+
+#[tokio::test]
+async fn locks_work_behind_a_mock_of_envoy() {
+    let server = RedisServer::start();
+    let proxy = envoy(&server).await;
+    locks_work_through(&proxy.url(), &server).await;
+    diagnosis_reports_polling(&proxy.url()).await;
+}
+
+#[tokio::test]
+async fn a_password_works_behind_a_mock_of_envoy() {
+    let server = RedisServer::start_with(&["--requirepass", "s3cret"]);
+    let proxy = envoy(&server).await;
+    let url = |login: &str| format!("redis://{login}127.0.0.1:{}/", proxy.port());
+    works(&LockManager::connect(url(":s3cret@")).await.unwrap()).await;
+    for (login, cause) in [(":wrong@", "refused the user name or password"), ("", "asks for a password")] {
+        let error = LockManager::connect(url(login)).await.unwrap_err();
+        assert!(error.to_string().contains(cause), "{login}: {error}");
+    }
+}
+
+#[tokio::test]
+async fn a_later_connection_tolerates_the_reply_to_info_that_the_first_one_tolerated() {
+    for reply in ["invalid request", "NEWCODE of a proxy", "ERR unknown command"] {
+        let server = RedisServer::start();
+        let rewrite =
+            move |words: Words| if words[0] == b"INFO" { RewritingProxy::error(reply) } else { words };
+        let proxy = RewritingProxy::to(server.port(), rewrite).await;
+        let locks = LockManager::connect(proxy.url()).await.unwrap();
+        server.close_connections().await;
+        let guard = locks.lock("k").acquire().await.unwrap_or_else(|error| panic!("{reply}: {error}"));
+        guard.release().await.unwrap();
+    }
+}
