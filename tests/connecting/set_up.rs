@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use distlock::{LockError, LockManager};
+use distlock::{CheckSubject, LockError, LockManager};
 use test_support::{RedisServer, RewritingProxy, Words, eventually};
 
 use tracing::subscriber::set_default;
@@ -110,6 +110,26 @@ async fn a_server_that_keeps_fewer_promises_than_redis_is_named_once() {
         let told = log.take();
         assert_eq!(told.iter().filter(|warning| warning.contains(finding)).count(), 1, "{by}: {told:?}");
     }
+}
+
+/// On Garnet, a script that publishes to its own connection may break that connection.
+#[tokio::test]
+async fn waiters_poll_on_garnet() {
+    let server = RedisServer::start();
+    let proxy = edited(&server, "tcp_port", "garnet_version:1.0.62\\ntcp_port").await;
+    let holder = LockManager::connect(proxy.url()).await.unwrap();
+    let locks = LockManager::connect(proxy.url()).await.unwrap();
+    let held = holder.lock("k").acquire().await.unwrap();
+    let (published, sets) = (server.calls(&["publish"]).await, server.calls(&["set"]).await);
+    let waiter = tokio::spawn(locks.lock("k").wait(SOON).acquire());
+    eventually(SOON, async || server.calls(&["set"]).await > sets + 1).await;
+    held.release().await.unwrap();
+    waiter.await.unwrap().unwrap().release().await.unwrap();
+    assert_eq!(server.calls(&["publish"]).await, published);
+    let diagnosis = locks.diagnose().await;
+    let finding = &diagnosis.servers[0].check(CheckSubject::Waiters).unwrap().finding;
+    assert!(finding.contains("Garnet") && finding.contains("waiters poll"), "{finding}");
+    assert_eq!(server.calls(&["subscribe"]).await, 0);
 }
 
 /// Dragonfly draws `master_replid` at its start alone (`src/server/server_family.cc`).

@@ -22,7 +22,7 @@ impl Gate {
             Ok(answers) => answers,
             Err(error) => return self.without_connection(&error),
         };
-        if !self.server.is_quorum_node() && answers.failure().is_none() {
+        if !self.server.is_quorum_node() && !answers.is_garnet() && answers.failure().is_none() {
             answers.subscribed = self.probe_subscription(connections).await;
         }
         let mut diagnosis = findings::diagnosis(&answers);

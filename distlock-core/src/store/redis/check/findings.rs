@@ -91,7 +91,7 @@ fn version(answers: &Answers) -> Finding {
         )),
         // microsoft/garnet, libs/server/Metrics/Info/GarnetInfoMetrics.cs. The setting is in
         // libs/host/defaults.conf.
-        Some(_) if answers.field("garnet_version").is_some() => weak(
+        Some(_) if answers.is_garnet() => weak(
             "the server is Garnet, where other commands run in the middle of a script, which lets a second holder in; \
              set `LuaTransactionMode` to true",
         ),
@@ -321,6 +321,13 @@ fn fencing(answers: &Answers) -> Finding {
 
 fn waiters(answers: &Answers) -> Finding {
     let is_quorum_node = answers.server.is_quorum_node();
+    // A script on Garnet runs in a second session, so the guard in PUBLISH against taking the caller's own
+    // connection lock (`publishingThreadId`) does not apply.
+    if answers.is_garnet() && !is_quorum_node {
+        return weak(
+            "waiters poll on Garnet, where a script that publishes to its own connection may break it",
+        );
+    }
     let mut in_scripts = answers.denied_to_scripts.iter().flatten();
     if !is_quorum_node && in_scripts.any(|(_, denial)| *denial == Denial::Channel)
         || denies_subscribed_channel(answers)

@@ -92,12 +92,14 @@ pub(super) struct Gate {
     latest: Mutex<Option<ServerDiagnosis>>,
     /// A right of wait queues is missing. Set and cleared by each answer about rights.
     lacks_queues: AtomicBool,
+    /// The server is Garnet, where wait queues are not used. Set and cleared by each check of everything.
+    is_garnet: AtomicBool,
 }
 
 impl Gate {
     pub(super) fn new(server: Server) -> Self {
-        let (abilities, has_passed, asks_nothing, latest, lacks_queues) = Default::default();
-        Self { server, abilities, has_passed, asks_nothing, latest, lacks_queues }
+        let (abilities, has_passed, asks_nothing, latest, lacks_queues, is_garnet) = Default::default();
+        Self { server, abilities, has_passed, asks_nothing, latest, lacks_queues, is_garnet }
     }
 
     /// Host and port of the server, for messages.
@@ -180,6 +182,7 @@ impl Gate {
         }
         self.require_service(&answers)?;
         self.note_rights(&answers);
+        self.is_garnet.store(answers.is_garnet(), Ordering::Relaxed);
         let (has_delifeq, has_delex) = answers.deletes();
         self.abilities.note_deletes(has_delifeq, has_delex);
         if !self.has_passed.swap(true, Ordering::Relaxed) {
@@ -213,17 +216,19 @@ impl Gate {
         }
     }
 
-    /// Whether no right of wait queues is known to be missing.
+    /// Whether the server supports wait queues, and no right of theirs is known to be missing.
     ///
     /// Without one of them, a script stops half-way. So waiters poll then, and releases touch the lock alone.
     pub(super) fn has_queues(&self) -> bool {
-        !self.lacks_queues.load(Ordering::Relaxed)
+        !self.lacks_queues.load(Ordering::Relaxed) && !self.is_garnet.load(Ordering::Relaxed)
     }
 
     /// Asks again for a missing right of wait queues: the access rules may have changed. Answers whether it
     /// is there now.
     pub(super) async fn look_for_queues(&self, connection: &mut impl ConnectionLike) -> bool {
-        if let Ok(answers) = questions::ask(connection, &self.server, &[Question::Eval]).await {
+        if self.lacks_queues.load(Ordering::Relaxed)
+            && let Ok(answers) = questions::ask(connection, &self.server, &[Question::Eval]).await
+        {
             self.note_rights(&answers);
         }
         self.has_queues()

@@ -294,6 +294,10 @@ impl Answers<'_> {
         self.field("redis_mode").or_else(|| self.field("server_mode"))
     }
 
+    pub(super) fn is_garnet(&self) -> bool {
+        self.field("garnet_version").is_some()
+    }
+
     /// A field of INFO.
     pub(super) fn field(&self, name: &str) -> Option<&str> {
         field(&self.info, name)
