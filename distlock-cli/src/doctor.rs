@@ -74,7 +74,7 @@ fn rows(server: &ServerDiagnosis) -> impl Iterator<Item = Row> {
             if right.is_allowed { (CheckState::Ok, "can") } else { (CheckState::Weak, "cannot") };
         Some(Row { name, state, finding: format!("connections {can} {what} ({command})") })
     });
-    let checks = server.checks.iter().map(row).chain(rights).chain(abilities);
+    let checks = server.checks.iter().map(row).chain(rights).chain(abilities).chain(unused_tracking(server));
     checks.chain(server.clock.into_iter().flat_map(|clock| {
         let (ahead, side) =
             (clock.ahead_us.unsigned_abs(), if clock.ahead_us < 0 { "behind" } else { "ahead of" });
@@ -92,6 +92,14 @@ fn rows(server: &ServerDiagnosis) -> impl Iterator<Item = Row> {
             Row { name: "round trip", state, finding: trip },
         ]
     }))
+}
+
+/// The `tracking` check of a server that is not a Redlock node. Its result never matters for locks.
+fn unused_tracking(server: &ServerDiagnosis) -> Option<Row> {
+    let right = server.unused_rights.iter().find(|right| right.command == "CLIENT TRACKING")?;
+    let can = if right.is_allowed { "can" } else { "cannot" };
+    let finding = format!("connections {can} track changed keys (CLIENT TRACKING), which only Redlock needs");
+    Some(Row { name: "tracking", state: CheckState::Ok, finding })
 }
 
 /// A line for the rights that a purpose needs, and one for each of them that is missing.
@@ -188,9 +196,10 @@ fn to_json(diagnosis: &Diagnosis, checks: &[(&str, Row)]) -> String {
         .servers
         .iter()
         .map(|server| {
+            let rights = server.rights.iter().chain(&server.unused_rights);
             json!({
                 "server": server.name,
-                "rights": server.rights.iter().map(|right| (right.command.clone(), right.is_allowed.into())).collect::<Map<_, _>>(),
+                "rights": rights.map(|right| (right.command.clone(), right.is_allowed.into())).collect::<Map<_, _>>(),
                 "clock_ahead_us": server.clock.map(|clock| clock.ahead_us),
                 "round_trip_ms": server.clock.map(|clock| millis(clock.uncertainty * 2)),
             })

@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use distlock::{CheckState, CheckSubject, Diagnosis, LockManager};
+use distlock::{CheckState, CheckSubject, Diagnosis, Key, LockManager, RedisStore, Store};
 use test_support::{RedisServer, eventually, free_port};
 use tracing::subscriber::set_default;
 
-use crate::{SOON, lazy, warnings::Warnings, works};
+use crate::{SOON, clients, lazy, warnings::Warnings, works};
 
 /// What a manager warns of when it connects to the server, which is all that it ever does.
 async fn warnings(server: &RedisServer) -> Vec<String> {
@@ -201,4 +201,21 @@ async fn what_a_setting_needs_from_the_replicas_is_said() {
         assert_eq!(check.state, CheckState::Weak, "{}", check.finding);
         assert!(check.finding.contains(wants), "{}", check.finding);
     }
+}
+
+#[tokio::test]
+async fn a_diagnosis_does_not_turn_key_tracking_off() {
+    let servers = [(); 3].map(|()| RedisServer::start());
+    let hosts = servers.each_ref().map(|server| format!("127.0.0.1:{}", server.port()));
+    let url = format!("redlock://{}?restart_delay=0", hosts.join(","));
+    let locks = LockManager::connect(url).await.unwrap();
+    let _held = locks.lock("k").acquire().await.unwrap();
+    let waiter = tokio::spawn(locks.lock("k").wait(SOON * 3).acquire());
+    let store = RedisStore::open(&servers[0].url()).unwrap();
+    let change = tokio::spawn(store.wait_for_change(&Key::new("lock", "k").unwrap()));
+    eventually(SOON, async || clients(&servers[0], &['t']).await == 2).await;
+    let _ = (locks.diagnose().await, store.diagnose().await);
+    assert_eq!(clients(&servers[0], &['t']).await, 2);
+    waiter.abort();
+    change.abort();
 }

@@ -1,5 +1,7 @@
 //! `distlock doctor`: which promises hold on a server, also on one that `connect` refuses.
 
+use std::collections::BTreeSet;
+
 use serde_json::Value;
 use test_support::{Proxy, RedisServer};
 
@@ -118,4 +120,51 @@ async fn two_nodes_that_are_one_server_are_broken() {
     let (status, report) = report(&url).await;
     assert_eq!((status, check(&report, "connect").0), (1, "broken"), "{report}");
     assert!(check(&report, "connect").1.contains("one server under two names"), "{report}");
+}
+
+/// Scripts read these names, so each release reports all names of the releases before it.
+const CHECKS: &str = "kind, version, role, commands, keys, fencing, waiters, eviction, persistence, replication, \
+                      rights: locks, rights: fencing, rights: waiters, RESP3, tracking, clock, round trip, listing";
+const RIGHTS: &str = "SET, GET, PTTL, HELLO, EVAL, EVALSHA, PEXPIRE, DEL, TIME, ZADD, ZCARD, ZRANGE, ZREM, PUBSUB, \
+                      PUBLISH, SUBSCRIBE";
+/// Locks on one server do not need these commands.
+const UNUSED_RIGHTS: &str = "CLIENT TRACKING, HDEL, HGET, HMGET, HSET, ZRANK, ZSCORE";
+
+fn keys(object: &Value) -> BTreeSet<&str> {
+    object.as_object().expect("an object").keys().map(String::as_str).collect()
+}
+
+#[tokio::test]
+async fn the_json_has_the_keys_of_all_releases() {
+    let server = RedisServer::start();
+    let (_, report) = report(&server.url()).await;
+    assert_eq!(keys(&report), ["worst", "checks", "servers"].into());
+    assert_eq!(keys(&report["checks"][0]), ["server", "check", "state", "finding"].into());
+    assert_eq!(keys(&report["servers"][0]), ["server", "rights", "clock_ahead_us", "round_trip_ms"].into());
+    let checks = report["checks"].as_array().expect("checks").iter();
+    let checks: BTreeSet<_> = checks.map(|check| check["check"].as_str().expect("a name")).collect();
+    assert_eq!(checks, CHECKS.split(", ").collect());
+    let rights = RIGHTS.split(", ").chain(UNUSED_RIGHTS.split(", "));
+    assert_eq!(keys(&report["servers"][0]["rights"]), rights.collect());
+    assert_eq!(server.keys().await, [""; 0]);
+}
+
+#[tokio::test]
+async fn a_forbidden_command_that_locks_do_not_need_is_reported_without_a_warning() {
+    let server = RedisServer::start_with(&["--appendonly", "yes"]);
+    for unused in UNUSED_RIGHTS.split(", ") {
+        // Redis 6.2 cannot forbid a single subcommand.
+        let rule = format!("-{}", unused.split(' ').next().expect("a command"));
+        server.command::<()>(&["ACL", "SETUSER", "default", "+@all", &rule]).await;
+        let (status, report) = report(&server.url()).await;
+        assert_eq!(status, 0, "{report}");
+        let rights = report["servers"][0]["rights"].as_object().expect("rights");
+        let forbidden: Vec<_> = rights.keys().filter(|command| rights[*command] == false).collect();
+        assert_eq!(forbidden, [unused]);
+        assert_eq!(check(&report, "tracking").1.contains("cannot"), unused == "CLIENT TRACKING");
+        for check in report["checks"].as_array().expect("checks") {
+            // A round trip is long while the host is busy.
+            assert!(check["state"] == "ok" || check["check"] == "round trip", "{check}");
+        }
+    }
 }

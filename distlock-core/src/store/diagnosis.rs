@@ -27,6 +27,10 @@ pub struct ServerDiagnosis {
     /// The commands that locks use, and whether the server lets this user have them. Empty if that is not
     /// known.
     pub rights: Vec<Right>,
+    /// Commands that only earlier releases need on this server. `distlock doctor --json` still reports them,
+    /// because scripts read its keys.
+    #[doc(hidden)]
+    pub unused_rights: Vec<Right>,
     /// The server's clock beside this host's; `None` if the server does not tell.
     pub clock: Option<ClockDifference>,
 }
@@ -133,7 +137,13 @@ impl Diagnosis {
 impl ServerDiagnosis {
     /// The diagnosis of a server about which nothing is known yet. The name must not contain secrets.
     pub fn new(name: impl Into<String>) -> Self {
-        Self { name: name.into(), checks: Vec::new(), rights: Vec::new(), clock: None }
+        Self {
+            name: name.into(),
+            checks: Vec::new(),
+            rights: Vec::new(),
+            unused_rights: Vec::new(),
+            clock: None,
+        }
     }
 
     /// The diagnosis of a server that could not be asked.

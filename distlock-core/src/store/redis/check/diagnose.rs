@@ -11,8 +11,8 @@ use super::{
     questions::{self, Answers, Question},
 };
 use crate::{
-    error::{StoreError, StoreErrorKind},
-    store::{CheckState, CheckSubject, ServerDiagnosis},
+    error::{Denial, StoreError, StoreErrorKind},
+    store::{CheckState, CheckSubject, Right, ServerDiagnosis},
 };
 
 impl Gate {
@@ -34,7 +34,39 @@ impl Gate {
             role.state = CheckState::Broken;
             role.finding = format!("no lock can be taken at the moment: {refusal}");
         }
+        if !self.server.is_quorum_node() {
+            diagnosis.unused_rights = self.probe_unused_rights(connections).await;
+        }
         diagnosis
+    }
+
+    /// Probes the commands that only earlier releases need on this kind of server. Unknown results are left out.
+    async fn probe_unused_rights(&self, connections: &Connections) -> Vec<Right> {
+        let right = |command, is_allowed| Right::new(command, CheckSubject::Waiters, is_allowed);
+        let mut rights = Vec::new();
+        let Ok(connection) = connections.get(self).await else { return rights };
+        if let Ok(answers) = questions::send(&mut &*connection, &self.server, &[Question::EvalUnused]).await
+            && let Some(errors) = answers.read::<Vec<String>>(Question::EvalUnused)
+        {
+            let is_allowed = errors.iter().map(|error| Denial::of(error) != Some(Denial::Command));
+            rights.extend(
+                questions::unused_commands()
+                    .zip(is_allowed)
+                    .map(|(name, is_allowed)| right(name, is_allowed)),
+            );
+        }
+        // A proxy that hangs up on the check would hang up on CLIENT too.
+        if !self.asks_nothing.load(Ordering::Relaxed)
+            && let Ok(answers) = questions::send(&mut &*connection, &self.server, &[Question::Tracking]).await
+        {
+            // A server parses the arguments only of a command that it has and allows.
+            let error = answers.error(Question::Tracking);
+            rights.push(right(
+                "CLIENT TRACKING",
+                error.is_some_and(|error| error.to_string().contains("syntax error")),
+            ));
+        }
+        rights
     }
 
     /// Sends the probes of the first connection, or as many of them as a proxy lets through.

@@ -30,6 +30,7 @@ pub(super) fn diagnosis(answers: &Answers) -> ServerDiagnosis {
         name: answers.server.address.clone(),
         checks: checks.map(|(subject, (state, finding))| Check { subject, state, finding }).into(),
         rights: rights(answers),
+        unused_rights: Vec::new(),
         clock: answers.clock,
     }
 }

@@ -24,6 +24,7 @@ use crate::{
 };
 
 const CHECK_LUA: &str = include_str!("../lua/check.lua");
+const CHECK_UNUSED_LUA: &str = include_str!("../lua/check_unused.lua");
 
 /// What is asked.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -47,7 +48,9 @@ pub(super) enum Question {
     DelEx,
     /// Asked where scripts cannot renew a lease.
     SetIfEq,
-    /// Asked of a quorum's node. It changes nothing on a connection that tracks no keys.
+    /// Only a diagnosis sends this.
+    EvalUnused,
+    /// Sent to a quorum's node, and by every diagnosis.
     Tracking,
     /// Asked of a quorum's node, and refused on a connection that tracks no keys.
     Caching,
@@ -132,7 +135,7 @@ pub(super) async fn ask<'a>(
 }
 
 /// Sends these probes in one round trip.
-async fn send<'a>(
+pub(super) async fn send<'a>(
     connection: &mut impl ConnectionLike,
     server: &'a Server,
     questions: &[Question],
@@ -168,7 +171,16 @@ async fn send<'a>(
 
 /// The commands that scripts use, in the order in which the question about them names them.
 pub(super) fn commands_in_scripts() -> impl Iterator<Item = &'static str> {
-    CHECK_LUA.split("redis.pcall('").skip(1).filter_map(|rest| rest.split('\'').next())
+    commands_in(CHECK_LUA)
+}
+
+/// The commands that [`Question::EvalUnused`] probes, in the order of its reply.
+pub(super) fn unused_commands() -> impl Iterator<Item = &'static str> {
+    commands_in(CHECK_UNUSED_LUA)
+}
+
+fn commands_in(script: &str) -> impl Iterator<Item = &str> {
+    script.split("redis.pcall('").skip(1).filter_map(|rest| rest.split('\'').next())
 }
 
 impl Question {
@@ -186,7 +198,9 @@ impl Question {
             // Refused, because no script has this hash. Proxies need a key to route a script.
             Self::EvalSha => &["EVALSHA", "0000000000000000000000000000000000000000", "1", name],
             Self::Eval => &["EVAL", CHECK_LUA, "1", name, name],
-            Self::Tracking => &["CLIENT", "TRACKING", "OFF"],
+            Self::EvalUnused => &["EVAL", CHECK_UNUSED_LUA, "1", name],
+            // A syntax error. `OFF` would stop the notifications of this connection's waiters.
+            Self::Tracking => &["CLIENT", "TRACKING", "x"],
             Self::Caching => &["CLIENT", "CACHING", "YES"],
             Self::Exists => &["EXISTS", name],
             // These change nothing, because the key does not exist.
@@ -343,7 +357,7 @@ mod tests {
     fn every_command_of_a_script_is_asked_for() {
         let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/store/redis/lua");
         let paths = fs::read_dir(scripts).unwrap().map(|script| script.unwrap().path());
-        let others = paths.filter(|path| !path.ends_with("check.lua"));
+        let others = paths.filter(|path| !path.ends_with("check.lua") && !path.ends_with("check_unused.lua"));
         let mut used: BTreeSet<_> =
             others.flat_map(|path| commands_of(&fs::read_to_string(path).unwrap())).collect();
         // Only beside earlier versions, whose rules allow it.
