@@ -101,7 +101,9 @@ pub(super) fn classify(error: RedisError) -> StoreError {
         ErrorKind::Parse | ErrorKind::UnexpectedReturnType => {
             nonsense("it is not the answer of a Redis server to a lock command")
         }
-        ErrorKind::AuthenticationFailed if error.category().starts_with("Password authentication failed") => {
+        ErrorKind::AuthenticationFailed
+            if error.to_string().starts_with("Password authentication failed") =>
+        {
             StoreError::new(Refused, WRONG_LOGIN)
         }
         // No server was asked.
