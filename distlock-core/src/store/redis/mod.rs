@@ -367,7 +367,7 @@ impl<C: Connector> Store for RedisStore<C> {
 
     fn diagnose(&self) -> DiagnosisFuture {
         let inner = Arc::clone(&self.inner);
-        Box::pin(async move { Diagnosis::new(vec![inner.gate.diagnose(&inner.connections).await]) })
+        Box::pin(async move { Diagnosis::new(vec![inner.gate.diagnose(&inner).await]) })
     }
 
     fn list(&self, namespace: &str, prefix: &str) -> HolderPages {

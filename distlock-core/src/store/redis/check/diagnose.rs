@@ -3,10 +3,10 @@
 //! A proxy may close the connection on a probe. Each such probe has its own round trip, and the next probe gets
 //! a new connection.
 
-use std::sync::atomic::Ordering;
+use std::sync::{Arc, atomic::Ordering};
 
 use super::{
-    super::{connect::single::Connections, subscriptions::MAX_HANG_UPS},
+    super::{link::Inner, subscriptions::MAX_HANG_UPS},
     Gate, findings,
     questions::{self, Answers, Question},
 };
@@ -17,13 +17,13 @@ use crate::{
 
 impl Gate {
     /// Checks the server, including whether waiters can be notified.
-    pub(in super::super) async fn diagnose(&self, connections: &Connections) -> ServerDiagnosis {
-        let mut answers = match self.probe(connections).await {
+    pub(in super::super) async fn diagnose(&self, store: &Arc<Inner>) -> ServerDiagnosis {
+        let mut answers = match self.probe(store).await {
             Ok(answers) => answers,
             Err(error) => return self.without_connection(&error),
         };
         if !self.server.is_quorum_node() && !answers.is_garnet() && answers.failure().is_none() {
-            answers.subscribed = self.probe_subscription(connections).await;
+            answers.subscribed = self.probe_subscription(store).await;
         }
         let mut diagnosis = findings::diagnosis(&answers);
         // It may pass, so `connect` does not ask for it.
@@ -35,16 +35,16 @@ impl Gate {
             role.finding = format!("no lock can be taken at the moment: {refusal}");
         }
         if !self.server.is_quorum_node() {
-            diagnosis.unused_rights = self.probe_unused_rights(connections).await;
+            diagnosis.unused_rights = self.probe_unused_rights(store).await;
         }
         diagnosis
     }
 
     /// Probes the commands that only earlier releases need on this kind of server. Unknown results are left out.
-    async fn probe_unused_rights(&self, connections: &Connections) -> Vec<Right> {
+    async fn probe_unused_rights(&self, store: &Arc<Inner>) -> Vec<Right> {
         let right = |command, is_allowed| Right::new(command, CheckSubject::Waiters, is_allowed);
         let mut rights = Vec::new();
-        let Ok(connection) = connections.get(self).await else { return rights };
+        let Ok(connection) = store.connection().await else { return rights };
         if let Ok(answers) = questions::send(&mut &*connection, &self.server, &[Question::EvalUnused]).await
             && let Some(errors) = answers.read::<Vec<String>>(Question::EvalUnused)
         {
@@ -70,8 +70,8 @@ impl Gate {
     }
 
     /// Sends the probes of the first connection, or as many of them as a proxy lets through.
-    async fn probe(&self, connections: &Connections) -> Result<Answers<'_>, StoreError> {
-        let connection = connections.get(self).await?;
+    async fn probe(&self, store: &Arc<Inner>) -> Result<Answers<'_>, StoreError> {
+        let connection = store.connection().await?;
         let mut answers = if self.asks_nothing.load(Ordering::Relaxed) {
             questions::ask_with_keys(&mut &*connection, &self.server).await?
         } else {
@@ -82,9 +82,9 @@ impl Gate {
     }
 
     /// Subscribes as a waiter would. Returns `None` if the result is unknown.
-    async fn probe_subscription(&self, connections: &Connections) -> Option<Result<(), StoreError>> {
+    async fn probe_subscription(&self, store: &Arc<Inner>) -> Option<Result<(), StoreError>> {
         for _ in 0..MAX_HANG_UPS {
-            let connection = connections.get(self).await.ok()?;
+            let connection = store.connection().await.ok()?;
             let channel = connection.channel.as_ref()?;
             let mut subscribed = channel.subscriptions.require_working();
             if subscribed.is_ok() {
