@@ -1,8 +1,12 @@
 //! A call for several keys has all of them or none, and loses its lock with the first that it loses.
 
-use std::{future::pending, time::Duration};
+use std::{
+    future::pending,
+    sync::atomic::{AtomicU32, Ordering},
+    time::Duration,
+};
 
-use distlock::{LockError, LockManager, LostReason, OnLost};
+use distlock::{LockError, LockManager, LostReason, OnLost, StoreErrorKind};
 use test_support::{RedisServer, eventually, in_time};
 use tokio::time::{Instant, sleep};
 
@@ -211,4 +215,52 @@ async fn a_server_that_stops_answering_for_one_key_ends_the_body_in_time() {
     let began = Instant::now();
     assert_eq!(lost(SECOND * 31, locks.lock_all(["a", "b"]).run(pending())).await, LostReason::Expired);
     assert!(began.elapsed() < SECOND * 30, "{:?}", began.elapsed());
+}
+
+/// Returns a manager on which `a` is deleted, and its lease lost, while the acquire of `b` is in flight. That
+/// happens in the first `attempts`, and each of them takes 15 s.
+fn losing_the_first_key(attempts: u32) -> LockManager {
+    let (acquires, store) = (AtomicU32::new(0), distlock::MemoryStore::new());
+    let operator = LockManager::builder().store(store.clone()).build().unwrap();
+    let mut altered = AlteredStore::new(move |operation, key| {
+        let is_slow = operation == Operation::Acquire
+            && key.name() == "b"
+            && acquires.fetch_add(1, Ordering::Relaxed) < attempts;
+        let operator = operator.clone();
+        async move {
+            if is_slow {
+                sleep(SECOND).await;
+                if let Some(holder) = operator.inspect("a").await.unwrap() {
+                    operator.break_lock(&holder).await.unwrap();
+                }
+                sleep(SECOND * 14).await;
+            }
+            Ok(())
+        }
+    });
+    altered.store = store;
+    LockManager::builder().store(altered).build().unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_that_loses_a_key_during_its_last_round_trip_begins_again() {
+    let locks = losing_the_first_key(1);
+    let guard = locks.lock_all(["a", "b"]).wait(SECOND * 60).acquire().await.unwrap();
+    assert!(guard.is_held());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_that_keeps_losing_a_key_fails_and_never_runs_its_body() {
+    for (wait, attempts) in [(Duration::ZERO, 1), (SECOND * 20, 2), (Duration::MAX, 3)] {
+        let (locks, began) = (losing_the_first_key(u32::MAX), Instant::now());
+        let call = locks.lock_all(["a", "b"]).wait(wait).on_lost(OnLost::Finish).run(async {});
+        let error = in_time(A_DAY, call).await.expect_err("the body must not run");
+        assert!(
+            matches!(&error, LockError::Store { key, source, .. } if key == "a" && source.kind() == StoreErrorKind::TooLate),
+            "{error}"
+        );
+        assert_eq!(began.elapsed().as_secs(), 15 * attempts);
+        sleep(SECOND).await;
+        assert!(locks.inspect("b").await.unwrap().is_none(), "the other key is released");
+    }
 }

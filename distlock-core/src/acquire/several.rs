@@ -3,14 +3,17 @@
 //! The call asks for all keys at once. If one is held, it keeps those below that one, gives back those above
 //! it, and waits for it in its queue. So a call waits only for a key above all that it holds, and two calls
 //! cannot wait for each other.
+//!
+//! A key may be lost before the last one is granted. The call then releases all keys and starts over, within its
+//! `wait`.
 
 use futures_util::future::{OptionFuture, join_all};
 use tokio::time::Instant;
 
-use super::Call;
+use super::{Call, LATE_GRANTS_BORNE_FOR};
 use crate::{
     clock::Moment,
-    error::LockError,
+    error::{LockError, LostReason, StoreError, StoreErrorKind},
     guard::LockGuard,
     key::Key,
     options::{Options, Wait},
@@ -22,16 +25,34 @@ impl Call<'_> {
     /// # Cancel safety
     /// As [`Call`], for each key. A key that was granted has a guard, whose drop releases it.
     pub(crate) async fn acquire_all(&self, keys: Vec<Key>) -> Result<LockGuard, LockError> {
+        let deadline = self.options.wait.deadline(self.began);
+        // Since when every attempt has lost a key during its last round trip.
+        let mut late_since = None;
         loop {
             let mut held = None;
             let has_all = self.take_in_order(&keys, &mut held).await;
+            let loss = held.as_ref().and_then(lost_key);
             if let Some(guard) = held {
-                if let Ok(true) = has_all {
+                if matches!(has_all, Ok(true)) && loss.is_none() {
                     return Ok(guard);
                 }
                 guard.let_go();
             }
-            has_all?;
+            match (has_all?, loss) {
+                (_, Some((key, LostReason::Shutdown))) => {
+                    return Err(StoreError::shut_down().for_key(key.name()));
+                }
+                (true, Some((key, reason))) => {
+                    let (error, now) = (too_late(reason), Instant::now());
+                    let failing_for = now - *late_since.get_or_insert(now);
+                    if deadline.is_some_and(|end| now >= end)
+                        || failing_for >= error.is_borne_for(self.options.ttl)
+                    {
+                        return Err(error.for_key(key.name()));
+                    }
+                }
+                _ => late_since = None,
+            }
         }
     }
 
@@ -66,10 +87,29 @@ impl Call<'_> {
                 guard = acquire(next, wait) => guard?,
             };
             // Nobody was told of a loss if the host or the runtime stood still.
-            if !guard.add_to(held).is_held() {
+            if lost_key(guard.add_to(held)).is_some() {
                 return Ok(false);
             }
             next += 1;
         }
     }
+}
+
+/// Returns a key of the guard that is lost, with the reason. A loss that a test has planned is left to the locked
+/// function.
+fn lost_key(guard: &LockGuard) -> Option<(Key, LostReason)> {
+    let now = Moment::now();
+    guard.leases().find_map(|lease| match lease.check_before_poll(now) {
+        Err(LockError::Lost { reason, .. }) => Some((lease.key.clone(), reason)),
+        _ => None,
+    })
+}
+
+/// The error for a key that was lost while the acquires of other keys were in flight. It is retried for as long as a
+/// late grant of a single key.
+fn too_late(reason: LostReason) -> StoreError {
+    let detail = format!(
+        "the key was lost before the other keys of the call were granted ({reason}); retry, or raise the ttl"
+    );
+    StoreError::new(StoreErrorKind::TooLate, detail).borne_for(LATE_GRANTS_BORNE_FOR)
 }

@@ -154,7 +154,7 @@ pub enum StoreErrorKind {
     /// Usual causes: the URL names something other than a Redis server, or a proxy changes answers. Check the
     /// URL.
     Nonsense,
-    /// The grant arrived when its ttl was already over.
+    /// The grant arrived when its ttl was already over, or when another key of the same call was already lost.
     ///
     /// Usual causes: a ttl that is too short for the network, or a process or server that was paused. Try
     /// again; raise the ttl if it lasts.
