@@ -28,6 +28,9 @@ impl LockRequest {
     /// for its next term. It pauses before, for at most 0.1 s. This doubles up to 5 s while terms last for
     /// less than 5 s, and chance shortens each pause by up to a half.
     ///
+    /// `Break` ends the call even if the lock was lost after the body's last await. Check
+    /// [`is_held`](LockGuard::is_held) before you return it if that matters.
+    ///
     /// If a task of the body keeps a clone of the guard, the key stays taken until that is dropped.
     ///
     /// # Errors
@@ -77,14 +80,18 @@ impl LockRequest {
             match request.clone().acquire().await {
                 Ok(guard) => {
                     let (began, guard) = (Instant::now(), Arc::new(guard));
-                    let term = guard.run(async { body(Arc::clone(&guard)).await });
+                    // Kept outside of `run`, which drops the value if the lease is lost in the body's last poll.
+                    let mut result = None;
+                    let term = guard.run(async { result = body(Arc::clone(&guard)).await.break_value() });
                     let ended = AssertUnwindSafe(term).catch_unwind().await;
                     // A task of the body may have a clone. The lock is then released when that is dropped.
                     if let Some(guard) = Arc::into_inner(guard) {
                         guard.finish().await;
                     }
-                    if let Ok(ControlFlow::Break(value)) = ended.unwrap_or_else(|panic| resume_unwind(panic))
-                    {
+                    if let Err(panic) = ended {
+                        resume_unwind(panic);
+                    }
+                    if let Some(value) = result {
                         return Ok(value);
                     }
                     if began.elapsed() >= LONGEST_PAUSE {

@@ -172,3 +172,21 @@ async fn what_waiting_does_not_mend_ends_the_call() {
     assert!(matches!(ended, Err(LockError::Store { .. })) && !drain.is_finished(), "{ended:?}");
     drop(held);
 }
+
+#[tokio::test]
+async fn a_break_ends_the_call_even_if_the_lease_expired_in_the_last_poll() {
+    let locks = LockManager::in_memory();
+    let mut terms = 0;
+    let leading = locks.lock("scheduler").ttl(SECOND / 2).lead(|lease| {
+        terms += 1;
+        let term = terms;
+        async move {
+            // Blocks the runtime, so that the lease is not renewed.
+            while term == 1 && lease.is_held() {
+                std::thread::sleep(Duration::from_millis(10));
+            }
+            Break(term)
+        }
+    });
+    assert_eq!(in_time(SOON, leading).await.unwrap(), 1);
+}
