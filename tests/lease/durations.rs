@@ -1,12 +1,19 @@
 //! `max_hold` and `at_least` bound how long a key is held.
 
-use std::time::Duration;
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
 
 use distlock::{Key, LockManager, LostReason, OwnerToken, RedisStore, Store};
 use test_support::RedisServer;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
-use crate::{A_DAY, lost};
+use crate::{
+    A_DAY,
+    altered_store::{AlteredStore, Operation},
+    lost,
+};
 
 #[tokio::test(start_paused = true)]
 async fn max_hold_ends_a_renewed_lease() {
@@ -45,4 +52,29 @@ async fn a_command_that_comes_late_does_not_prolong_at_least() {
         let remaining = store.inspect(&key).await.unwrap().expect("the key stays taken").remaining;
         assert!(remaining.is_some_and(|remaining| remaining <= REST), "{remaining:?}");
     }
+}
+
+/// The store has the default `keep_taken`, which shortens the lease by a renewal.
+#[tokio::test(start_paused = true)]
+async fn a_renewal_that_is_overtaken_by_the_release_does_not_prolong_at_least() {
+    let second = Duration::from_secs(1);
+    let at_least = second * 20;
+    let (sent, mut renewals) = tokio::sync::mpsc::unbounded_channel();
+    let is_first = AtomicBool::new(true);
+    let store = AlteredStore::new(move |operation, _| {
+        let is_slow = operation == Operation::Renew && is_first.swap(false, Ordering::Relaxed);
+        let sent = sent.clone();
+        async move {
+            if is_slow {
+                sent.send(()).unwrap();
+                sleep(second).await;
+            }
+            Ok(())
+        }
+    });
+    let locks = LockManager::builder().store(store).build().unwrap();
+    let began = Instant::now();
+    locks.lock("k").ttl(second * 30).at_least(at_least).run(renewals.recv()).await.unwrap();
+    let _next = locks.lock("k").wait_forever().acquire().await.unwrap();
+    assert_eq!(began.elapsed().as_secs(), at_least.as_secs());
 }

@@ -190,6 +190,7 @@ impl<'a> Leaving<'a> {
         // Before the lease is untracked: a shutdown waits for this release, or releases the lease itself.
         keeper.shared.calls.begin();
         keeper.untrack(lease);
+        lease.begin_release(ended);
         let queue = guard.queue_for_release();
         // Waiters are refused from the beginning of a drain on.
         let (life, outcome) = if let Some(queue) = &queue

@@ -71,6 +71,8 @@ pub(crate) struct Lease {
     local_hand_overs: u8,
     /// How many permits were still free at the grant, if the store reported it.
     pub(crate) free_permits: Option<u8>,
+    /// The end of `at_least`, once the hold has ended before that time.
+    pub(crate) kept_until: OnceLock<Instant>,
     /// The end of `max_hold`.
     hold_until: Option<Instant>,
     state: Mutex<State>,
@@ -136,6 +138,7 @@ impl Lease {
             has_at_least_begun: AtomicBool::new(false),
             local_hand_overs: grant.local_hand_overs,
             free_permits: grant.free_permits,
+            kept_until: OnceLock::new(),
             // A deadline that overflows `Instant` counts as no deadline.
             hold_until: options.max_hold.and_then(|hold| now.at.checked_add(hold)),
             state: Mutex::new(State {
@@ -328,6 +331,13 @@ impl Lease {
         }
         let rest = self.options.at_least.saturating_sub(now.since(self.granted));
         (!rest.is_zero()).then(|| now.at + rest)
+    }
+
+    /// Records that the hold has ended, before its release is sent. A renewal in flight must then respect `at_least`.
+    pub(crate) fn begin_release(&self, now: Moment) {
+        if let Some(until) = self.keep_until(now) {
+            let _ = self.kept_until.set(until);
+        }
     }
 
     /// Whether somebody else than its guard releases it.

@@ -160,6 +160,7 @@ impl LockManager {
                     && let Ok(keeper) = keeper
                 {
                     lease.released.store(true, Ordering::Release);
+                    lease.begin_release(Moment::now());
                     keeper.see_off(lease.farewell(Moment::now()));
                 }
             }

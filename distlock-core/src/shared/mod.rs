@@ -127,6 +127,12 @@ impl Shared {
         if is_owner {
             lease.confirm(sent, Moment::now());
             events::renewed(key);
+            if let Some(&until) = lease.kept_until.get() {
+                // The release may have overtaken this renewal, which then undid the default `keep_taken`.
+                lease.released.store(true, Ordering::Release);
+                send_with_retries(|| self.send_release(key, owner, Some(until), None, Release::Confirmed))
+                    .await?;
+            }
         }
         Ok(is_owner)
     }

@@ -237,8 +237,9 @@ pub trait Store: Send + Sync + 'static {
     /// Ends the owner's lease, and keeps the key taken for the `rest` of the time that a call has asked for at the
     /// least. Answers as [`release`](Self::release), and true if the key is kept already.
     ///
-    /// The default shortens the owner's lease. A command of the owner's that comes late can then make it longer. A
-    /// store on a server gives the key to an owner that nobody is.
+    /// The default shortens the owner's lease. A renewal that is still in flight can extend it again, so the manager
+    /// repeats this call when such a renewal succeeds. That does not cover a renewal whose response is lost. To rule
+    /// it out, give the key to an owner token that nobody has, as the Redis store does.
     fn keep_taken(&self, key: &Key, owner: &OwnerToken, rest: Duration) -> StoreFuture<bool> {
         self.renew(key, owner, rest)
     }
