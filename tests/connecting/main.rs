@@ -18,6 +18,7 @@ mod bad_input;
 mod certificates;
 mod clusters;
 mod credentials;
+mod custom_stores;
 mod diagnosis;
 mod forms;
 mod known_proxies;
@@ -35,6 +36,8 @@ mod tls;
 mod url_parameters;
 mod urls;
 mod warnings;
+#[path = "../wrapped_store/mod.rs"]
+mod wrapped_store;
 
 const SOON: Duration = Duration::from_secs(10);
 

@@ -1,6 +1,6 @@
 //! How a manager is set up: the constructors, and the builder behind them.
 
-use std::{fmt, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use tokio::runtime::Handle;
 
@@ -10,10 +10,11 @@ use super::{
     url::{KNOWN, Kind, Opened, Probe, Scheme, StoreUrl},
 };
 use crate::{
-    error::LockError,
+    error::{LockError, StoreErrorKind},
     events,
+    key::Key,
     limits::{DEFAULT_TTL, check_grant_delay, check_ttl},
-    store::{MemoryStore, QuorumStore, Store, settings::Settings},
+    store::{MemoryStore, QuorumStore, Store, retry::send_with_retries, settings::Settings},
 };
 #[cfg(feature = "redis")]
 use {
@@ -227,6 +228,8 @@ impl LockManagerBuilder {
 
     /// Uses a store of your own, or a [`MemoryStore`] that several managers share.
     ///
+    /// [`connect`](Self::connect) checks the store by calling [`Store::inspect`] for the key `distlock-probe`.
+    ///
     /// # Examples
     /// ```
     /// # extern crate distlock_core as distlock;
@@ -244,8 +247,12 @@ impl LockManagerBuilder {
     /// # runtime.block_on(example()).unwrap();
     /// ```
     pub fn store(mut self, store: impl Store) -> Self {
-        self.choice =
-            Some(StoreChoice::Opener(Kind::Callers, Box::new(move |_| Ok((Box::new(store), None)))));
+        let open = move |settings: Settings| -> Result<Opened, LockError> {
+            let store = Arc::new(store);
+            let probe = probe_by_inspecting(Arc::clone(&store), settings.namespace());
+            Ok((Box::new(store), Some(probe)))
+        };
+        self.choice = Some(StoreChoice::Opener(Kind::Callers, Box::new(open)));
         self
     }
 
@@ -637,6 +644,18 @@ impl LockManagerBuilder {
         }
         Ok((manager, probe))
     }
+}
+
+/// Checks that a custom store responds. It uses a required method, because a wrapper would not forward an optional one.
+fn probe_by_inspecting(store: Arc<impl Store>, namespace: &str) -> Probe {
+    let key = Key::stored(namespace, "distlock-probe");
+    Box::pin(async move {
+        match send_with_retries(|| store.inspect(&key)).await {
+            // The server is up, and its ACL may well allow the keys and commands that locks need.
+            Err(error) if error.kind() == StoreErrorKind::Refused && error.denial().is_some() => Ok(()),
+            response => response.map(drop),
+        }
+    })
 }
 
 /// Refuses settings of the builder that the store would ignore.
