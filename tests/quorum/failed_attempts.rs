@@ -2,12 +2,13 @@
 
 use std::{sync::Arc, time::Duration};
 
-use distlock::{Key, LockManager, MemoryStore, OwnerToken, Store};
+use distlock::{Key, LockManager, MemoryStore, OwnerToken, QuorumStore, Store};
 use tokio::time::sleep;
 
 use crate::{
     NEVER, SOON,
     late_node::{LateNode, late_nodes},
+    wrapped_store::Wrapped,
 };
 
 #[tokio::test(start_paused = true)]
@@ -30,11 +31,23 @@ async fn an_attempt_that_fails_keeps_no_node() {
     }
 }
 
-/// A call that waits is granted the key too late, fails while two nodes do not answer, and is granted the key
-/// then. What the failed attempt has sent late must not end that lease.
 #[tokio::test(start_paused = true)]
 async fn late_commands_of_a_failed_attempt_leave_the_next_lease_alone() {
-    let (nodes, locks) = late_nodes::<3>();
+    let (nodes, locks) = late_nodes();
+    lease_survives_late_commands(nodes, locks).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wrapped_quorum_is_as_safe_from_late_commands_as_the_quorum() {
+    let (nodes, _) = late_nodes();
+    let named = nodes.clone().map(|node| ("node".to_owned(), Box::new(node) as Box<dyn Store>));
+    let locks = LockManager::builder().store(Wrapped(QuorumStore::new(named).unwrap())).build().unwrap();
+    lease_survives_late_commands(nodes, locks).await;
+}
+
+/// A call that waits is granted the key too late, fails while two nodes do not answer, and is granted the key
+/// then. What the failed attempt has sent late must not end that lease.
+async fn lease_survives_late_commands(nodes: [Arc<LateNode>; 3], locks: LockManager) {
     let ttl = Duration::from_millis(600);
     let lag = |nodes: &[Arc<LateNode>], lag| {
         for node in nodes {

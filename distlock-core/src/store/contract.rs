@@ -364,9 +364,10 @@ pub trait Store: Send + Sync + 'static {
     /// that after its answer, as a quorum does at its nodes. The owner token of such an acquire is then not
     /// used again unless it [is queued](Self::is_queued), so that what arrives late cannot end a later lease.
     ///
-    /// The default is false.
+    /// The default is true, which is safe for every store, including one that wraps a quorum. Return false to let a
+    /// waiter keep its owner token after a lost response, which saves it a release.
     fn releases_failed_acquires(&self) -> bool {
-        false
+        true
     }
 
     /// Acquires for an owner that is going to wait.

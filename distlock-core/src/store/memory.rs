@@ -308,6 +308,10 @@ impl Store for MemoryStore {
         true
     }
 
+    fn releases_failed_acquires(&self) -> bool {
+        false
+    }
+
     fn acquire(&self, key: &Key, &owner: &OwnerToken, ttl: Duration, fenced: bool) -> StoreFuture<Acquired> {
         self.change(key, move |visit| visit.acquire(owner, ttl, fenced, None))
     }

@@ -122,6 +122,10 @@ impl ClusterStore {
 impl Store for ClusterStore {
     operations_on_a_key!();
 
+    fn releases_failed_acquires(&self) -> bool {
+        false
+    }
+
     fn works_on_any_runtime(&self) -> bool {
         true
     }
