@@ -1,6 +1,6 @@
 //! One value per tokio runtime, dropped when its runtime ends; and this library's own runtime.
 
-use std::{io, process, sync::Arc, thread};
+use std::{io, mem, process, sync::Arc, thread};
 
 use tokio::{
     runtime::{Builder, Handle},
@@ -22,6 +22,8 @@ pub(crate) struct PerRuntime<T> {
 
 struct Slot<T> {
     runtime: RuntimeId,
+    /// The process that made the value.
+    process: u32,
     value: T,
     /// Its drop ends the task that owns the slot.
     _end_owner: oneshot::Sender<()>,
@@ -30,6 +32,14 @@ struct Slot<T> {
 impl<T> Default for PerRuntime<T> {
     fn default() -> Self {
         Self { values: Mutex::default() }
+    }
+}
+
+impl<T> Drop for PerRuntime<T> {
+    fn drop(&mut self) {
+        // The child of a fork leaks the values of its parent. Dropping them would wake tasks of the parent's runtimes,
+        // whose mutexes may have been locked at the fork.
+        self.values.get_mut().extract_if(.., |slot| slot.process != process::id()).for_each(mem::forget);
     }
 }
 
@@ -54,7 +64,12 @@ impl<T: Clone + Send + 'static> PerRuntime<T> {
         }
         let value = make()?;
         let (end_owner, end) = oneshot::channel();
-        values.push(Slot { runtime: id, value: value.clone(), _end_owner: end_owner });
+        values.push(Slot {
+            runtime: id,
+            process: process::id(),
+            value: value.clone(),
+            _end_owner: end_owner,
+        });
         drop(values);
         // The task does nothing. The runtime drops it when it ends, and the task drops the value.
         let all = Arc::downgrade(self);
@@ -77,7 +92,7 @@ impl<T: Clone + Send + 'static> PerRuntime<T> {
         let Ok(runtime) = RuntimeId::current() else { return false };
         let mut values = self.values.lock();
         let slot = values.iter_mut().find(|slot| slot.runtime == runtime && is_stale(&slot.value));
-        let stale = slot.map(|slot| std::mem::replace(&mut slot.value, make()));
+        let stale = slot.map(|slot| mem::replace(&mut slot.value, make()));
         drop(values);
         // Outside the lock: dropping a value may run code that uses this list.
         stale.is_some()

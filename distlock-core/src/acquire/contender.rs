@@ -96,6 +96,9 @@ impl Place<'_> {
 
 impl Drop for Place<'_> {
     fn drop(&mut self) {
+        if self.call.keeper.is_of_parent() {
+            return;
+        }
         self.pass_turn();
         // A drain wakes one contender of each queue, and a semaphore may have several.
         if self.call.keeper.shared.has_reached(Phase::Draining) {
@@ -286,6 +289,9 @@ impl<'a> Contender<'a> {
 impl Drop for Contender<'_> {
     fn drop(&mut self) {
         let Self { call, place, talk } = self;
+        if call.keeper.is_of_parent() {
+            return;
+        }
         let mut state = place.state();
         if let Some(question) = &talk.owner.question {
             state.schedule_retry(question.sent.at);

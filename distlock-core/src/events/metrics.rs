@@ -131,7 +131,10 @@ impl Share {
 
 impl Drop for Share {
     fn drop(&mut self) {
-        self.add(-1);
+        // The child of a fork has not counted this share, and may have inherited the mutex in a locked state.
+        if self.process == seam::process_id() {
+            self.add(-1);
+        }
     }
 }
 

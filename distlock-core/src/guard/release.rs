@@ -159,7 +159,7 @@ impl LockGuard {
 
 impl Drop for LockGuard {
     fn drop(&mut self) {
-        if !*self.has_left.get_mut() {
+        if !*self.has_left.get_mut() && !self.keeper.is_of_parent() {
             self.leave_to_keeper();
         }
         #[cfg(feature = "testing")]
@@ -233,6 +233,9 @@ impl<'a> Leaving<'a> {
 impl Drop for Leaving<'_> {
     fn drop(&mut self) {
         let LockGuard { lease, keeper, .. } = self.guard;
+        if keeper.is_of_parent() {
+            return;
+        }
         lease.end_hold(self.ended, self.outcome);
         // Even after the release, a question that was never answered may take the key.
         if self.life != Life::NEW {

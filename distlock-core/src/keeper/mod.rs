@@ -179,10 +179,9 @@ impl Keeper {
         }
     }
 
-    /// Marks every lease as lost, and returns them all for release. Those of a parent process are left to it.
+    /// Marks every lease as lost, and returns them all for release.
     pub(crate) fn give_up_all(&self) -> Vec<Arc<Lease>> {
-        let leases = self.lose_all();
-        if self.is_of_parent() { Vec::new() } else { leases }
+        self.lose_all()
     }
 
     /// Waits until every owner that was left is released.
@@ -201,6 +200,9 @@ impl Deref for Keeper {
 
 impl Drop for LastHandle {
     fn drop(&mut self) {
+        if self.0.is_of_parent() {
+            return;
+        }
         self.0.is_closing.store(true, Ordering::Release);
         self.0.wake_renewer.notify_one();
         self.0.wake_fallback.notify_one();
@@ -215,7 +217,10 @@ impl KeeperState {
     }
 
     /// Whether this is a copy that a fork has made. Its leases are those of the parent.
-    fn is_of_parent(&self) -> bool {
+    ///
+    /// A drop must check this before it locks a mutex or wakes a task. A thread of the parent may have held the mutex
+    /// at the fork, and that thread does not exist in the child.
+    pub(crate) fn is_of_parent(&self) -> bool {
         self.process != seam::process_id()
     }
 

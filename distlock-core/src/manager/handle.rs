@@ -212,10 +212,11 @@ impl LockManager {
         self.shutdown().await;
     }
 
-    /// Refuses calls from now on, even those that wait already. Gives back the keepers of all runtimes.
+    /// Refuses calls from now on, even those that wait already. Returns the keepers of all runtimes of this process.
     fn refuse_calls(&self, phase: Phase) -> Vec<Keeper> {
         self.shared().enter(phase);
-        let keepers = self.inner.keepers.all();
+        let mut keepers = self.inner.keepers.all();
+        keepers.retain(|keeper| !keeper.is_of_parent());
         for keeper in &keepers {
             keeper.wait_queues.wake_all();
         }

@@ -1,15 +1,23 @@
 //! Draws an owner token, forks three workers that each try to lock one key, and prints how many hold it at a
 //! time, by a label of their own. Then prints whether a lock of the parent outlasts a child.
+//!
+//! With a second argument, `drop` or `drain`, it prints whether children exit after doing that to what they inherit.
 
 use std::time::Duration;
 
 use distlock::{LockManager, OwnerToken};
 use tokio::runtime::{Builder, Runtime};
 
+mod inherited;
+
 const WORKERS: usize = 3;
 
 fn main() {
     let url = std::env::args().nth(1).expect("the URL of a Redis server");
+    if let Some(ending) = std::env::args().nth(2) {
+        println!("all children exited: {}", inherited::children_exit(&url, ending == "drain"));
+        return;
+    }
     // What a parent draws fills a buffer of random bytes, which every child gets a copy of.
     let _ = OwnerToken::random();
     let workers: Vec<_> = (0..WORKERS)

@@ -5,19 +5,29 @@ use std::process::Command;
 use test_support::RedisServer;
 
 /// Asserts that the program prints this line.
-fn prints(line: &str) {
+fn prints(args: &[&str], line: &str) {
     let server = RedisServer::start();
-    let output = Command::new(env!("CARGO_BIN_EXE_prefork")).arg(server.url()).output().unwrap();
+    let output = Command::new(env!("CARGO_BIN_EXE_prefork")).arg(server.url()).args(args).output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
     assert!(text.lines().any(|printed| printed == line), "{text}{}", String::from_utf8_lossy(&output.stderr));
 }
 
 #[test]
 fn children_of_a_fork_exclude_each_other() {
-    prints("1 of 3 workers held the key");
+    prints(&[], "1 of 3 workers held the key");
 }
 
 #[test]
 fn the_child_of_a_fork_ends_no_lease_of_its_parent() {
-    prints("the parent's lock outlasted its child: true");
+    prints(&[], "the parent's lock outlasted its child: true");
+}
+
+#[test]
+fn a_child_that_drops_inherited_guards_calls_and_managers_does_not_hang() {
+    prints(&["drop"], "all children exited: true");
+}
+
+#[test]
+fn a_child_that_drains_an_inherited_manager_does_not_hang() {
+    prints(&["drain"], "all children exited: true");
 }
