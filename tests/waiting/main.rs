@@ -23,6 +23,7 @@ mod fenced_hand_over;
 mod foreign_libraries;
 mod free_permits;
 mod hand_over;
+mod in_memory;
 mod lapsed_keys;
 mod local_hand_over;
 mod order;

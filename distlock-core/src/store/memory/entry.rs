@@ -1,16 +1,17 @@
 //! What the in-memory store keeps of one key, and the operations on it.
 
-use std::{sync::Arc, time::Duration};
+use std::{mem, sync::Arc, time::Duration};
 
 use tokio::{sync::Notify, time::Instant};
 
+use super::queue::{ENTRY_TTL, Permits, Queue};
 use crate::{
-    clock::WallClock,
+    clock::{Moment, WallClock},
     error::StoreErrorKind,
     holder::{Holder, HolderId},
     key::Key,
     limits::{DEFAULT_TTL, MAX_PERMITS},
-    store::{Acquired, Done, Hint, HintFuture},
+    store::{Acquired, Done, HandOver, Hint, HintFuture, NextWaiter, notes::Swept},
     token::{FencingToken, OwnerToken},
 };
 
@@ -22,8 +23,9 @@ pub(super) struct Entry {
     pub(super) done: Option<Finished>,
     /// The holders that were broken, and until when they cannot take the key again.
     pub(super) broken: Vec<(HolderId, Instant)>,
-    /// Notified by the next release, and when the fault ends. Each hint that is waited for has a clone.
-    pub(super) freed: Option<Arc<Notify>>,
+    pub(super) queue: Queue,
+    /// Notified by the next release, and when the fault changes. It wakes a quorum's waiters, which are in no queue.
+    freed: Option<Arc<Notify>>,
     pub(super) fault: Option<Fault>,
 }
 
@@ -44,6 +46,8 @@ pub(super) struct Lease {
     /// The fencing token, if the acquire asked for one. It is the key's fencing counter for as long as the
     /// lease lasts.
     pub(super) fence: Option<FencingToken>,
+    /// The lease was granted by a hint, which the owner may have missed.
+    is_handed_over: bool,
 }
 
 /// The work of a key that is done.
@@ -67,6 +71,7 @@ pub(super) struct Visit<'a> {
     pub(super) key: &'a Key,
     pub(super) entry: Entry,
     pub(super) fences: &'a mut Fences,
+    pub(super) queued: &'a mut Swept<OwnerToken, (Key, Instant)>,
     pub(super) now: Instant,
 }
 
@@ -79,7 +84,33 @@ impl Entry {
         self.leases.retain(|lease| lease.ends > now);
         self.broken.retain(|(_, until)| *until > now);
         self.done.take_if(|done| done.until <= now);
-        self.leases.is_empty() && self.broken.is_empty() && self.done.is_none() && self.fault.is_none()
+        self.queue.expire(self.held(), now);
+        self.leases.is_empty()
+            && self.queue.is_empty()
+            && self.broken.is_empty()
+            && self.done.is_none()
+            && self.fault.is_none()
+    }
+
+    /// Returns the permits that are held. During a fault, no permit is free.
+    fn held(&self) -> Permits {
+        if self.fault.is_some() {
+            return Permits::ALL;
+        }
+        self.leases.iter().fold(Permits::default(), |held, lease| held.with(lease.permit))
+    }
+
+    /// Returns when the next lease or queue entry expires.
+    pub(super) fn next_expiry(&self) -> Option<Instant> {
+        self.leases.iter().map(|lease| lease.ends).chain(self.queue.next_expiry()).min()
+    }
+
+    /// Ends a pending hint of the owner. A permit that was promised to the owner goes to the next waiter.
+    pub(super) fn stop_listening(&mut self, owner: &OwnerToken) {
+        self.queue.stop_listening(owner);
+        if self.queue.get(owner).is_some_and(|waiter| self.held().first_missing(waiter.permits).is_some()) {
+            self.queue.wake();
+        }
     }
 
     /// Ends the lease that `is_meant`, and tells the waiters.
@@ -90,6 +121,7 @@ impl Entry {
     }
 
     pub(super) fn tell_waiters(&mut self) {
+        self.queue.wake();
         if let Some(freed) = self.freed.take() {
             freed.notify_waiters();
         }
@@ -106,6 +138,10 @@ impl Entry {
 }
 
 impl Fences {
+    fn draw(&self, proposal: Option<FencingToken>) -> FencingToken {
+        FencingToken::draw(self.last, self.clock.micros(), proposal)
+    }
+
     pub(super) fn raise(&mut self, fence: FencingToken) {
         self.last = self.last.max(fence.value());
     }
@@ -124,19 +160,60 @@ impl Visit<'_> {
         if self.entry.fault == Some(Fault::Busy) {
             return Acquired::busy(Some(DEFAULT_TTL));
         }
-        if let Some(&Lease { fence, permit, .. }) =
-            self.entry.leases.iter().find(|lease| lease.owner == owner)
-        {
-            return Acquired::Granted { fence, permit, free_permits: None };
+        if let Some(lease) = self.entry.leases.iter_mut().find(|lease| lease.owner == owner) {
+            if lease.is_handed_over {
+                // The owner counts its lease from this request.
+                lease.ends = self.now + ttl;
+            }
+            let granted = Acquired::Granted { fence: lease.fence, permit: lease.permit, free_permits: None };
+            self.leave_queue(owner);
+            return granted;
         }
-        let Some(permit) = self.free_permit() else {
-            let holder = self.holder(0).map(Box::new);
-            return Acquired::Busy { remaining: holder.as_ref().and_then(|holder| holder.remaining), holder };
-        };
-        let fence =
-            fenced.then(|| FencingToken::draw(self.fences.last, self.fences.clock.micros(), proposal));
+        let Some(permit) = self.permit_for(owner) else { return self.busy() };
+        let fence = fenced.then(|| self.fences.draw(proposal));
         self.grant(permit, owner, ttl, fence);
-        Acquired::Granted { fence, permit, free_permits: None }
+        let free =
+            self.entry.queue.unavailable_to(&owner, self.entry.held()).count_missing(self.key.permits());
+        Acquired::Granted { fence, permit, free_permits: Some(free) }
+    }
+
+    /// Grants a permit to a queued owner, if its turn has come.
+    pub(super) fn hand_over(&mut self, owner: OwnerToken, since: Moment) -> Option<HandOver> {
+        let NextWaiter { ttl, fenced, .. } = self.entry.queue.get(&owner)?.request;
+        let permit = self.permit_for(owner)?;
+        let fence = fenced.then(|| self.fences.draw(None));
+        self.grant(permit, owner, ttl, fence);
+        self.entry.leases.last_mut()?.is_handed_over = true;
+        Some(HandOver { fence, permit, ..HandOver::new(since, ttl) })
+    }
+
+    /// Returns a refusal that names the holder, or else the waiter to which the key is promised.
+    fn busy(&self) -> Acquired {
+        let (owner, remaining) = match (self.lease(0), self.entry.queue.first()) {
+            (Some(lease), _) => (&lease.owner, lease.ends - self.now),
+            (None, Some(waiter)) => (&waiter.request.owner, waiter.request.ttl),
+            (None, None) => return Acquired::busy(None),
+        };
+        let holder =
+            Holder::new(self.key.name(), owner).with_waiters(Some(self.entry.queue.waiting() as u64));
+        Acquired::busy(Some(remaining)).held_by(holder)
+    }
+
+    pub(super) fn join_queue(&mut self, request: NextWaiter) {
+        let now = self.now;
+        self.queued
+            .insert(request.owner, (self.key.clone(), now + ENTRY_TTL), |(_, expires)| *expires <= now);
+        self.entry.queue.join(request, self.key.permits(), now);
+    }
+
+    /// Removes the owner from the queue. Returns whether it was queued.
+    pub(super) fn leave_queue(&mut self, owner: OwnerToken) -> bool {
+        let was_queued = self.entry.queue.leave(&owner);
+        if was_queued {
+            self.queued.values.remove(&owner);
+            self.entry.queue.wake();
+        }
+        was_queued
     }
 
     pub(super) fn grant(
@@ -149,7 +226,8 @@ impl Visit<'_> {
         if let Some(fence) = fence {
             self.fences.raise(fence);
         }
-        self.entry.leases.push(Lease { permit, owner, ends: self.now + ttl, fence });
+        self.entry.leases.push(Lease { permit, owner, ends: self.now + ttl, fence, is_handed_over: false });
+        self.leave_queue(owner);
     }
 
     pub(super) fn renew(&mut self, owner: OwnerToken, ttl: Duration) -> bool {
@@ -158,7 +236,11 @@ impl Visit<'_> {
             return false;
         }
         let Some(lease) = self.lease_of(owner) else { return false };
-        lease.ends = now + ttl;
+        let ended = mem::replace(&mut lease.ends, now + ttl);
+        if now + ttl < ended {
+            // Waiters sleep until the lease expires, which is now earlier.
+            self.entry.queue.wake();
+        }
         true
     }
 
@@ -172,8 +254,7 @@ impl Visit<'_> {
         let Some(lease) = self.lease(permit) else {
             return if permit == 0 { Some(self.done()?.holder) } else { None };
         };
-        let freed = self.entry.freed.as_ref().filter(|_| permit == 0);
-        let waiters = freed.map_or(0, |freed| Arc::strong_count(freed) as u64 - 1);
+        let waiters = if permit == 0 { self.entry.queue.waiting() as u64 } else { 0 };
         let holder = Holder::new(self.key.name(), &lease.owner).with_permit(permit);
         Some(holder.with_remaining(Some(lease.ends - self.now)).with_waiters(Some(waiters)))
     }
@@ -186,8 +267,9 @@ impl Visit<'_> {
         self.entry.broken.iter().any(|(holder, _)| *holder == HolderId::from(&owner))
     }
 
-    pub(super) fn free_permit(&self) -> Option<usize> {
-        (0..self.key.permits()).find(|permit| self.lease(*permit).is_none())
+    /// Returns the first permit that is neither held nor promised to a waiter ahead of the owner.
+    pub(super) fn permit_for(&self, owner: OwnerToken) -> Option<usize> {
+        self.entry.queue.unavailable_to(&owner, self.entry.held()).first_missing(self.key.permits())
     }
 
     pub(super) fn lease(&self, permit: usize) -> Option<&Lease> {

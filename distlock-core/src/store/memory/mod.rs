@@ -1,10 +1,13 @@
 //! Leases in this process's memory. They follow tokio's clock, so a test may pause it.
+//!
+//! - [`entry`] has the state of one key, and [`queue`] has its waiters.
+//! - [`hint`] lets a waiter sleep until its turn.
 
 use std::{future::pending, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
-use super::{Acquired, Done, Hint, HintFuture, HolderPages, Store, StoreFuture, notes::Swept};
+use super::{Acquired, Done, Enqueue, HintFuture, HolderPages, NextWaiter, Store, StoreFuture, notes::Swept};
 use crate::{
     clock::WallClock,
     error::StoreError,
@@ -16,15 +19,21 @@ use crate::{
 };
 
 mod entry;
+mod hint;
+mod queue;
 
 pub(crate) use entry::Fault;
 use entry::{BROKEN_FOR, Entry, Fences, Finished, Visit};
+use hint::Listener;
 
 /// Keeps leases in memory: the store of [`LockManager::in_memory`](crate::LockManager::in_memory), for tests,
 /// examples and programs of one process.
 ///
 /// It keeps the same contract as Redis. A clone shares the leases, so two managers on clones of one store
 /// compete as two processes do. It excludes nobody outside this process, and its leases end with the process.
+///
+/// Waiters are served in the order of their arrival, across managers and runtimes. A stalled waiter is skipped after
+/// 3.6 s, or after its TTL if that is shorter.
 ///
 /// # Examples
 /// ```
@@ -54,6 +63,8 @@ struct State {
     /// An entry that is empty is removed by the next operation on its key, or by a sweep.
     entries: Swept<Key, Entry>,
     fences: Fences,
+    /// The key that each queued owner waits for, and when its place there expires.
+    queued: Swept<OwnerToken, (Key, Instant)>,
 }
 
 /// How many keys a page of a list has at the most.
@@ -92,7 +103,11 @@ impl MemoryStore {
         self.visit(key, |Visit { entry, .. }| {
             let before = entry.fault;
             entry.fault = change(before);
-            if before.is_some() {
+            if let Some(Fault::Fails(_)) = entry.fault {
+                // Waiters could not leave the queue while their releases fail. They join again afterwards.
+                entry.queue.clear();
+            }
+            if before != entry.fault {
                 entry.tell_waiters();
             }
             before
@@ -116,9 +131,9 @@ impl MemoryStore {
 
     /// Does an operation on a key now.
     fn visit<T>(&self, key: &Key, operation: impl FnOnce(&mut Visit) -> T) -> T {
-        let State { entries, fences } = &mut *self.state.lock();
+        let State { entries, fences, queued } = &mut *self.state.lock();
         let (entry, now) = (entries.values.remove(key).unwrap_or_default(), Instant::now());
-        let mut visit = Visit { key, entry, fences, now };
+        let mut visit = Visit { key, entry, fences, queued, now };
         visit.entry.lapse(now);
         let answer = operation(&mut visit);
         if !visit.entry.lapse(now) {
@@ -131,10 +146,6 @@ impl MemoryStore {
 impl Store for MemoryStore {
     fn grants_permits(&self) -> bool {
         true
-    }
-
-    fn releases_failed_acquires(&self) -> bool {
-        false
     }
 
     fn acquire(&self, key: &Key, &owner: &OwnerToken, ttl: Duration, fenced: bool) -> StoreFuture<Acquired> {
@@ -186,7 +197,10 @@ impl Store for MemoryStore {
     }
 
     fn release(&self, key: &Key, &owner: &OwnerToken) -> StoreFuture<bool> {
-        self.change(key, move |visit| visit.entry.free(|lease| lease.owner == owner).is_some())
+        self.change(key, move |visit| {
+            let was_queued = visit.leave_queue(owner);
+            visit.entry.free(|lease| lease.owner == owner).is_some() || was_queued
+        })
     }
 
     fn mark_done(
@@ -202,6 +216,8 @@ impl Store for MemoryStore {
             let holds = visit.renew(owner, ttl);
             if holds {
                 visit.entry.done = Some(Finished { by: owner, until: visit.now + lasts, result });
+                // Waiters with `once` read the completion record after each of their requests.
+                visit.entry.queue.make_all_ask();
             }
             holds
         })
@@ -248,11 +264,48 @@ impl Store for MemoryStore {
         })
     }
 
-    fn hint(&self, key: &Key, _owner: &OwnerToken) -> HintFuture {
-        self.visit(key, |visit| match visit.free_permit() {
-            Some(_) if visit.entry.fault.is_none() => Box::pin(async { Hint::MayBeFree }),
-            _ => visit.entry.next_release(),
+    fn acquire_or_enqueue(
+        &self,
+        key: &Key,
+        &owner: &OwnerToken,
+        ttl: Duration,
+        fenced: bool,
+        enqueue: Enqueue,
+    ) -> StoreFuture<Acquired> {
+        self.change(key, move |visit| {
+            // First, because the owner may have waited longer than those that are queued already.
+            visit.join_queue(NextWaiter::new(owner, ttl, enqueue.waiting_since).fenced(fenced));
+            visit.acquire(owner, ttl, fenced, None)
         })
+    }
+
+    fn is_queued(&self, owner: &OwnerToken) -> bool {
+        let queued = self.state.lock().queued.values.get(owner).cloned();
+        // A wrapper may forward `acquire_or_enqueue` without this method. Its caller then abandons an entry with each
+        // request, so an entry only counts once the caller has seen it here.
+        queued.is_some_and(|(key, _)| self.visit(&key, |visit| visit.entry.queue.acknowledge(owner)))
+    }
+
+    fn register_waiter(&self, _key: &Key, _owner: &OwnerToken) -> bool {
+        // A hint works for any owner.
+        true
+    }
+
+    fn release_and_hand_over(&self, key: &Key, &owner: &OwnerToken, next: NextWaiter) -> StoreFuture<bool> {
+        self.change(key, move |visit| {
+            let was_holder = visit.entry.free(|lease| lease.owner == owner).is_some();
+            if was_holder {
+                visit.join_queue(next);
+            } else {
+                // The waiter counted on this release, and now has to send its own request.
+                visit.entry.queue.wake();
+            }
+            was_holder
+        })
+    }
+
+    fn hint(&self, key: &Key, owner: &OwnerToken) -> HintFuture {
+        Box::pin(Listener::new(self, key, *owner).wait())
     }
 
     fn wait_for_change(&self, key: &Key) -> HintFuture {

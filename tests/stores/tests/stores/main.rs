@@ -15,6 +15,12 @@ async fn the_memory_store_keeps_the_contract() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_memory_store_has_wait_queues() {
+    let store = MemoryStore::new();
+    distlock_store_tests::hand_over(&store, &store.clone()).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_contract_can_be_run_again_on_the_same_store() {
     let store = MemoryStore::new();
     for _ in 0..3 {
@@ -99,8 +105,9 @@ async fn a_mistake_is_reported_with_the_sentence_that_it_breaks() {
 #[tokio::test(start_paused = true)]
 async fn a_store_without_wait_queues_does_not_pass_for_one_that_has_them() {
     let said = failure_of(async {
-        let store = MemoryStore::new();
-        distlock_store_tests::hand_over(&store, &store.clone()).await;
+        // The wrapper forwards none of the methods for waiters.
+        let store = Mistaken { inner: MemoryStore::new(), mistake: Mistake::SeesNoHolder };
+        distlock_store_tests::hand_over(&store, &store).await;
     });
     assert!(said.await.contains("puts the owner into the key's queue"));
 }

@@ -1,0 +1,80 @@
+//! How a waiter sleeps until a key in memory is available.
+
+use std::ops::ControlFlow::{self, Break, Continue};
+
+use tokio::{
+    sync::futures::OwnedNotified,
+    time::{Instant, timeout_at},
+};
+
+use super::MemoryStore;
+use crate::{clock::Moment, key::Key, store::Hint, token::OwnerToken};
+
+/// A pending hint. While it exists, nobody overtakes its owner in the queue.
+pub(super) struct Listener {
+    store: MemoryStore,
+    key: Key,
+    owner: OwnerToken,
+}
+
+/// What a listener waits for before it looks at the key again.
+struct Sleep {
+    change: OwnedNotified,
+    /// When a lease or a queue entry expires, which wakes nobody.
+    until: Option<Instant>,
+}
+
+impl Listener {
+    pub(super) fn new(store: &MemoryStore, key: &Key, owner: OwnerToken) -> Self {
+        store.visit(key, |visit| visit.entry.queue.start_listening(owner));
+        Self { store: store.clone(), key: key.clone(), owner }
+    }
+
+    /// Waits for the owner's turn, and takes the key for it. An owner that is not queued is only told that the key
+    /// may be free.
+    pub(super) async fn wait(self) -> Hint {
+        let mut has_changed = false;
+        loop {
+            match self.look(has_changed) {
+                Break(hint) => return hint,
+                Continue(Sleep { change, until: Some(until) }) => {
+                    has_changed = timeout_at(until, change).await.is_ok();
+                }
+                Continue(Sleep { change, until: None }) => {
+                    change.await;
+                    has_changed = true;
+                }
+            }
+        }
+    }
+
+    fn look(&self, has_changed: bool) -> ControlFlow<Hint, Sleep> {
+        // Before the visit reads the clock: the lease must not begin earlier than the waiter believes.
+        let since = Moment::now();
+        self.store.visit(&self.key, |visit| {
+            if let Some(hand_over) = visit.hand_over(self.owner, since) {
+                return Break(Hint::HandedOver(hand_over));
+            }
+            if visit.entry.queue.take_must_ask(&self.owner) {
+                return Break(Hint::MayBeFree);
+            }
+            // Any change counts, even if the key is still taken: a registered waiter that no release has named has to
+            // join the queue now.
+            let is_queued = visit.entry.queue.get(&self.owner).is_some();
+            if !is_queued && (has_changed || visit.permit_for(self.owner).is_some()) {
+                return Break(Hint::MayBeFree);
+            }
+            Continue(Sleep { change: visit.entry.queue.next_change(), until: visit.entry.next_expiry() })
+        })
+    }
+}
+
+impl Drop for Listener {
+    fn drop(&mut self) {
+        // Not a visit, which reads the clock: outside of its runtime, a paused clock shows the real time, by which
+        // leases might have expired.
+        if let Some(entry) = self.store.state.lock().entries.values.get_mut(&self.key) {
+            entry.stop_listening(&self.owner);
+        }
+    }
+}

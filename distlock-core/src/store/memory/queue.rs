@@ -1,0 +1,194 @@
+//! The wait queue of one key in memory.
+//!
+//! A free permit is *promised* to the first waiter, and nobody behind that waiter can take it. The lease begins
+//! when the waiter takes the permit, through its hint or its next request. A release does not grant the lease
+//! itself, as it does on Redis: there is no connection whose end would show that a waiter is gone, and the key
+//! would stay locked for a whole TTL.
+
+use std::{mem, sync::Arc, time::Duration};
+
+use tokio::{
+    sync::{Notify, futures::OwnedNotified},
+    time::Instant,
+};
+
+use crate::{seam::HashMap, store::NextWaiter, token::OwnerToken};
+
+/// How long a waiter stays in the queue after its latest request. Redis skips a waiter after the same time.
+pub(super) const ENTRY_TTL: Duration = Duration::from_millis(3600);
+
+/// A set of a key's permits, with one bit for each.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Permits(u64);
+
+impl Permits {
+    pub(super) const ALL: Self = Self(u64::MAX);
+
+    pub(super) fn with(self, permit: usize) -> Self {
+        Self(self.0 | (1 << permit))
+    }
+
+    /// Returns how many of the first `count` permits are not in the set.
+    pub(super) fn count_missing(self, count: usize) -> usize {
+        (0..count).filter(|permit| self.0 & (1 << permit) == 0).count()
+    }
+
+    /// Returns the lowest of the first `count` permits that is not in the set.
+    pub(super) fn first_missing(self, count: usize) -> Option<usize> {
+        Some(self.0.trailing_ones() as usize).filter(|permit| *permit < count)
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Queue {
+    /// In the order in which they are served.
+    waiters: Vec<Waiter>,
+    /// The number of pending hints of each owner, whether it is queued or not.
+    listeners: HashMap<OwnerToken, usize>,
+    /// Wakes the pending hints. Created by the first of them.
+    changed: Option<Arc<Notify>>,
+}
+
+pub(super) struct Waiter {
+    pub(super) request: NextWaiter,
+    /// How many holders the waiter allows. Callers may disagree on that.
+    pub(super) permits: usize,
+    expires: Instant,
+    /// The caller has learned that it is queued, and has not called `hint` since.
+    is_about_to_listen: bool,
+    /// The waiter's hint is to end although its turn has not come.
+    must_ask: bool,
+}
+
+impl Waiter {
+    /// Whether a caller is waiting behind this entry right now. Any other entry keeps its place, but blocks
+    /// nobody: its call was cancelled and may never run its cleanup, or a wrapper hides the queue from the caller.
+    fn is_active(&self, listeners: &HashMap<OwnerToken, usize>) -> bool {
+        self.is_about_to_listen || listeners.contains_key(&self.request.owner)
+    }
+}
+
+impl Queue {
+    pub(super) fn is_empty(&self) -> bool {
+        self.waiters.is_empty() && self.listeners.is_empty()
+    }
+
+    /// Returns how many owners are waiting, in the queue or just for a hint.
+    pub(super) fn waiting(&self) -> usize {
+        let is_only_queued = |waiter: &&Waiter| {
+            waiter.is_about_to_listen && !self.listeners.contains_key(&waiter.request.owner)
+        };
+        self.listeners.len() + self.waiters.iter().filter(is_only_queued).count()
+    }
+
+    pub(super) fn get(&self, owner: &OwnerToken) -> Option<&Waiter> {
+        self.waiters.iter().find(|waiter| waiter.request.owner == *owner)
+    }
+
+    fn get_mut(&mut self, owner: &OwnerToken) -> Option<&mut Waiter> {
+        self.waiters.iter_mut().find(|waiter| waiter.request.owner == *owner)
+    }
+
+    /// Adds a waiter behind all that have waited at least as long, or keeps its entry from expiring.
+    pub(super) fn join(&mut self, request: NextWaiter, permits: usize, now: Instant) {
+        let expires = now + ENTRY_TTL;
+        if let Some(waiter) = self.get_mut(&request.owner) {
+            waiter.expires = expires;
+            return;
+        }
+        let place =
+            self.waiters.partition_point(|other| other.request.waiting_since <= request.waiting_since);
+        self.waiters
+            .insert(place, Waiter { request, permits, expires, is_about_to_listen: false, must_ask: false });
+    }
+
+    /// Removes the owner's entry. Returns whether there was one.
+    pub(super) fn leave(&mut self, owner: &OwnerToken) -> bool {
+        self.waiters.extract_if(.., |waiter| waiter.request.owner == *owner).count() > 0
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.waiters.clear();
+    }
+
+    /// Records that the caller knows of the owner's entry. Returns whether there is one.
+    pub(super) fn acknowledge(&mut self, owner: &OwnerToken) -> bool {
+        let Some(waiter) = self.get_mut(owner) else { return false };
+        waiter.is_about_to_listen = true;
+        true
+    }
+
+    pub(super) fn start_listening(&mut self, owner: OwnerToken) {
+        *self.listeners.entry(owner).or_default() += 1;
+        if let Some(waiter) = self.get_mut(&owner) {
+            waiter.is_about_to_listen = false;
+        }
+    }
+
+    pub(super) fn stop_listening(&mut self, owner: &OwnerToken) {
+        match self.listeners.get_mut(owner) {
+            Some(hints) if *hints > 1 => *hints -= 1,
+            _ => _ = self.listeners.remove(owner),
+        }
+    }
+
+    /// Adds the permits that are promised to waiters ahead of `owner` to those that are `held`. An owner that is not
+    /// queued is behind all waiters.
+    pub(super) fn unavailable_to(&self, owner: &OwnerToken, held: Permits) -> Permits {
+        let ahead = self.waiters.iter().take_while(|waiter| waiter.request.owner != *owner);
+        ahead.fold(held, |taken, waiter| match taken.first_missing(waiter.permits) {
+            Some(permit) if waiter.is_active(&self.listeners) => taken.with(permit),
+            _ => taken,
+        })
+    }
+
+    /// Returns the waiter that is served next.
+    pub(super) fn first(&self) -> Option<&Waiter> {
+        self.waiters.iter().find(|waiter| waiter.is_active(&self.listeners))
+    }
+
+    /// Removes the entries that have expired. A waiter that is promised a permit has at most its TTL to take it, so a
+    /// stalled waiter blocks the key no longer than its lease would.
+    pub(super) fn expire(&mut self, held: Permits, now: Instant) {
+        self.waiters.retain(|waiter| waiter.expires > now);
+        let mut taken = held;
+        for waiter in &mut self.waiters {
+            if let Some(permit) = taken.first_missing(waiter.permits)
+                && waiter.is_active(&self.listeners)
+            {
+                taken = taken.with(permit);
+                waiter.expires = waiter.expires.min(now + waiter.request.ttl);
+            }
+        }
+    }
+
+    /// Returns when the next entry expires.
+    pub(super) fn next_expiry(&self) -> Option<Instant> {
+        self.waiters.iter().map(|waiter| waiter.expires).min()
+    }
+
+    /// Returns a future that completes at the next [`wake`](Self::wake), even one before its first poll.
+    pub(super) fn next_change(&mut self) -> OwnedNotified {
+        Arc::clone(self.changed.get_or_insert_default()).notified_owned()
+    }
+
+    /// Ends the hint of every waiter. Each keeps its place.
+    pub(super) fn make_all_ask(&mut self) {
+        for waiter in &mut self.waiters {
+            waiter.must_ask = true;
+        }
+        self.wake();
+    }
+
+    /// Returns true once after each [`make_all_ask`](Self::make_all_ask) that found the owner queued.
+    pub(super) fn take_must_ask(&mut self, owner: &OwnerToken) -> bool {
+        self.get_mut(owner).is_some_and(|waiter| mem::take(&mut waiter.must_ask))
+    }
+
+    /// Makes every pending hint look at the key again.
+    pub(super) fn wake(&mut self) {
+        if let Some(changed) = self.changed.take() {
+            changed.notify_waiters();
+        }
+    }
+}
