@@ -78,7 +78,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let port: u16 = env::var("PORT").map_or(Ok(3000), |port| port.parse())?;
     let work = Duration::from_millis(env::var("WORK_MS").map_or(Ok(1000), |ms| ms.parse())?);
     let locks = LockManager::connect(url).await?;
-    let layer = LockLayer::new(lock(locks), |error| Ok(refuse(error)))
+    let layer = LockLayer::new(lock(locks.clone()), |error| Ok(refuse(error)))
         .only_if(|request| request.method() == Method::POST);
     let router = Router::new()
         .route("/orders", post(place).get(list))
@@ -88,6 +88,24 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let address = listener.local_addr()?;
     println!("listening on http://{address}");
     println!("try: curl -i -X POST http://{address}/orders -H 'idempotency-key: 7'");
-    axum::serve(listener, router).await?;
+    axum::serve(listener, router).with_graceful_shutdown(termination()).await?;
+    // Lets locked work finish, and frees the keys. `distlock::drain` would not reach this manager.
+    locks.drain(Duration::from_secs(20)).await;
     Ok(())
+}
+
+/// Completes on Ctrl-C, or on SIGTERM, which Kubernetes sends.
+async fn termination() {
+    let interrupt = tokio::signal::ctrl_c();
+    #[cfg(unix)]
+    {
+        use tokio::signal::unix::{SignalKind, signal};
+        let mut terminate = signal(SignalKind::terminate()).expect("a handler for SIGTERM");
+        tokio::select! {
+            _ = interrupt => {}
+            _ = terminate.recv() => {}
+        }
+    }
+    #[cfg(not(unix))]
+    let _ = interrupt.await;
 }

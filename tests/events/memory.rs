@@ -307,3 +307,39 @@ fn a_namespace_that_was_pasted_with_its_line_break_is_reported() {
     let [event] = &recorder.events(told)[..] else { panic!("one event") };
     assert_eq!((event.level, event.field("namespace")), (Level::WARN, r#""shop\n""#));
 }
+
+const NO_DEFAULT: &str = "no default manager to shut down, but another manager holds locks; call `drain` or `shutdown` on that manager";
+
+#[test]
+fn shutdown_without_a_default_manager_warns_if_another_manager_holds_a_lock() {
+    // Every manager of the process counts, so the test runs in a process without other tests.
+    const ALONE: &str = "DISTLOCK_TEST_ALONE";
+    if std::env::var_os(ALONE).is_none() {
+        let name = "memory::shutdown_without_a_default_manager_warns_if_another_manager_holds_a_lock";
+        let mut test = std::process::Command::new(std::env::current_exe().unwrap());
+        let output = test.args(["--exact", name]).env(ALONE, "1").output().unwrap();
+        let text = String::from_utf8_lossy(&output.stdout);
+        assert!(text.contains("1 passed"), "{text}");
+        return;
+    }
+    let (recorder, _guard) = Recorder::start();
+    run_paused(async {
+        let end = async || {
+            distlock::drain(Duration::from_secs(1)).await;
+            distlock::shutdown().await;
+        };
+        let locks = LockManager::in_memory();
+        locks.lock("k").run(async {}).await.unwrap();
+        end().await;
+        assert!(!recorder.has(NO_DEFAULT), "no lock is held");
+        let guard = locks.lock("k").acquire().await.unwrap();
+        drop(locks);
+        distlock::with_manager(LockManager::in_memory(), end()).await;
+        assert!(!recorder.has(NO_DEFAULT), "there is a manager to shut down");
+        end().await;
+        assert!(guard.is_held(), "the other manager is left alone");
+    });
+    let warnings = recorder.events(NO_DEFAULT);
+    let warnings: Vec<_> = warnings.iter().map(|event| (event.level, event.field("held"))).collect();
+    assert_eq!(warnings, [(Level::WARN, "1"); 2]);
+}

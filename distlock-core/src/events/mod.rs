@@ -176,6 +176,15 @@ pub(crate) fn namespace_pasted(namespace: &str) {
     );
 }
 
+/// `distlock::drain` or `distlock::shutdown` found no default manager, while other managers hold so many locks.
+pub(crate) fn no_manager_to_shut_down(held: usize) {
+    event!(
+        warn,
+        held,
+        "no default manager to shut down, but another manager holds locks; call `drain` or `shutdown` on that manager"
+    );
+}
+
 /// Only a change of the program or of the set-up helps.
 pub(crate) fn used_wrongly(error: &LockError) {
     event!(error, key = error.key(), ?error, "a lock is used or configured in a wrong way");

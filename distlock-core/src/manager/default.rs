@@ -2,7 +2,7 @@
 
 use std::{ops::Deref, time::Duration};
 
-use super::handle::LockManager;
+use super::{handle::LockManager, registry};
 use crate::{error::LockError, events, sync::Mutex};
 
 static DEFAULT: Mutex<Option<LockManager>> = Mutex::new(None);
@@ -35,7 +35,10 @@ pub fn with_manager<F: Future>(manager: LockManager, future: F) -> impl Future<O
 ///
 /// A call that was given up a moment before, by a timeout for example, may still have to release its key. The
 /// end of the runtime would leave that key to its ttl. Inside of [`with_manager`] this is about that manager,
-/// elsewhere about the one of [`set_default`]. If there is none, nothing happens.
+/// elsewhere about the one of [`set_default`].
+///
+/// It does not shut down a manager that you pass with `locks = ..`: call [`LockManager::shutdown`] on that manager. If
+/// there is no default manager, this function returns at once, and logs a warning if another manager holds a lock.
 ///
 /// # Cancel safety
 /// That of [`LockManager::shutdown`].
@@ -52,13 +55,16 @@ pub fn with_manager<F: Future>(manager: LockManager, future: F) -> impl Future<O
 /// # runtime.block_on(example()).unwrap();
 /// ```
 pub async fn shutdown() {
-    if let Some(manager) = current() {
+    if let Some(manager) = manager_to_shut_down() {
         manager.shutdown().await;
     }
 }
 
 /// Refuses new calls without a manager of their own, lets running bodies finish for at most `patience`, and
-/// then [shuts down](shutdown()): see [`LockManager::drain`]. If there is no such manager, nothing happens.
+/// then [shuts down](shutdown()): see [`LockManager::drain`].
+///
+/// It does not drain a manager that you pass with `locks = ..`: call [`LockManager::drain`] on that manager. If there
+/// is no default manager, this function returns at once, and logs a warning if another manager holds a lock.
 ///
 /// # Cancel safety
 /// That of [`LockManager::drain`].
@@ -76,9 +82,22 @@ pub async fn shutdown() {
 /// # runtime.block_on(example()).unwrap();
 /// ```
 pub async fn drain(patience: Duration) {
-    if let Some(manager) = current() {
+    if let Some(manager) = manager_to_shut_down() {
         manager.drain(patience).await;
     }
+}
+
+/// Returns the default manager. Without one, a program that holds locks is about to exit in the middle of its work,
+/// although it meant to wait.
+fn manager_to_shut_down() -> Option<LockManager> {
+    let manager = current();
+    if manager.is_none() {
+        let held = registry::locks_held();
+        if held > 0 {
+            events::no_manager_to_shut_down(held);
+        }
+    }
+    manager
 }
 
 /// The manager of calls that name none.

@@ -12,7 +12,10 @@ use tokio::{
     time::{timeout, timeout_at},
 };
 
-use super::url::{is_quote, is_unseen};
+use super::{
+    registry,
+    url::{is_quote, is_unseen},
+};
 use crate::{
     clock::Moment,
     error::{LockError, StoreError},
@@ -82,6 +85,7 @@ impl LockManager {
             grant_delay,
             runtime: runtime.or_else(|| Handle::try_current().ok().filter(is_driven)),
         };
+        registry::register(&inner.shared);
         Self { inner: Arc::new(inner) }
     }
 

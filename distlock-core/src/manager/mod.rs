@@ -6,12 +6,14 @@
 //! - `url` finds the store that a URL names.
 //! - `builder` makes a manager: the constructors, and the builder behind them.
 //! - `default` finds the manager of a call that names none, and shuts it down.
+//! - `registry` knows all managers of the process.
 
 mod builder;
 mod default;
 mod handle;
 mod holders;
 mod overrides;
+mod registry;
 mod url;
 
 pub use builder::LockManagerBuilder;

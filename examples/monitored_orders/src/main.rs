@@ -55,9 +55,27 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .route("/orders/{id}/fulfil", post(fulfil))
         .route("/orders/{id}/stock", post(count))
         .route("/metrics", get(move || async move { recorder.render() }))
-        .with_state(App { locks, work });
+        .with_state(App { locks: locks.clone(), work });
     let listener = tokio::net::TcpListener::bind(("127.0.0.1", port)).await?;
     println!("listening on http://{}", listener.local_addr()?);
-    axum::serve(listener, router).await?;
+    axum::serve(listener, router).with_graceful_shutdown(termination()).await?;
+    // Lets locked work finish, and frees the keys. `distlock::drain` would not reach this manager.
+    locks.drain(Duration::from_secs(20)).await;
     Ok(())
+}
+
+/// Completes on Ctrl-C, or on SIGTERM, which Kubernetes sends.
+async fn termination() {
+    let interrupt = tokio::signal::ctrl_c();
+    #[cfg(unix)]
+    {
+        use tokio::signal::unix::{SignalKind, signal};
+        let mut terminate = signal(SignalKind::terminate()).expect("a handler for SIGTERM");
+        tokio::select! {
+            _ = interrupt => {}
+            _ = terminate.recv() => {}
+        }
+    }
+    #[cfg(not(unix))]
+    let _ = interrupt.await;
 }

@@ -54,9 +54,31 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let url = env::var("DISTLOCK_URL").unwrap_or_else(|_| "memory://".to_owned());
     let port: u16 = env::var("PORT").map_or(Ok(3000), |port| port.parse())?;
     let work = Duration::from_millis(env::var("WORK_MS").map_or(Ok(1000), |ms| ms.parse())?);
-    let shop = Shop { locks: LockManager::connect(url).await?, work };
+    let locks = LockManager::connect(url).await?;
+    let shop = Shop { locks: locks.clone(), work };
     let incoming = TcpIncoming::bind(([127, 0, 0, 1], port).into())?;
     println!("listening on http://{}", incoming.local_addr()?);
-    Server::builder().add_service(OrdersServer::new(shop)).serve_with_incoming(incoming).await?;
+    Server::builder()
+        .add_service(OrdersServer::new(shop))
+        .serve_with_incoming_shutdown(incoming, termination())
+        .await?;
+    // Lets locked work finish, and frees the keys. `distlock::drain` would not reach this manager.
+    locks.drain(Duration::from_secs(20)).await;
     Ok(())
+}
+
+/// Completes on Ctrl-C, or on SIGTERM, which Kubernetes sends.
+async fn termination() {
+    let interrupt = tokio::signal::ctrl_c();
+    #[cfg(unix)]
+    {
+        use tokio::signal::unix::{SignalKind, signal};
+        let mut terminate = signal(SignalKind::terminate()).expect("a handler for SIGTERM");
+        tokio::select! {
+            _ = interrupt => {}
+            _ = terminate.recv() => {}
+        }
+    }
+    #[cfg(not(unix))]
+    let _ = interrupt.await;
 }
