@@ -10,7 +10,7 @@ use tracing::{
     Dispatch, Event, Level, Metadata, Subscriber,
     field::{Field, Visit},
     span,
-    subscriber::{DefaultGuard, set_default},
+    subscriber::{DefaultGuard, Interest, set_default},
 };
 
 /// Two subscribers that live as long as the process. With one, `tracing` would ask the thread that first
@@ -34,6 +34,8 @@ struct Records {
     spans: Vec<Record>,
     /// The spans that are entered, with the innermost last.
     entered: Vec<u64>,
+    /// The most verbose level that is recorded; `None` for all.
+    max_level: Option<Level>,
 }
 
 /// An event or a span.
@@ -66,6 +68,11 @@ impl Recorder {
         let recorder = Self::default();
         let guard = set_default(recorder.clone());
         (recorder, guard)
+    }
+
+    /// Records nothing that is more verbose than this level.
+    pub(crate) fn limit_to(&self, level: Level) {
+        self.records().max_level = Some(level);
     }
 
     /// Takes the events of distlock since the last call.
@@ -109,8 +116,13 @@ impl Visit for Fields {
 }
 
 impl Subscriber for Recorder {
-    fn enabled(&self, _: &Metadata<'_>) -> bool {
-        true
+    fn register_callsite(&self, _: &'static Metadata<'static>) -> Interest {
+        // Recorders differ in their levels, so `tracing` must not cache the answer of one.
+        Interest::sometimes()
+    }
+
+    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+        self.records().max_level.is_none_or(|level| *metadata.level() <= level)
     }
 
     fn new_span(&self, attributes: &span::Attributes<'_>) -> span::Id {

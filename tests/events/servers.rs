@@ -89,3 +89,17 @@ fn a_server_that_weakens_a_promise_is_reported_at_connect() {
         weak.iter().all(|event| event.level == Level::WARN && event.field("server").contains("127.0.0.1:"))
     );
 }
+
+/// On a server, the loss is noticed by the renewal thread, which does not have the test's subscriber.
+#[test]
+fn a_lost_lock_is_reported_to_a_thread_local_subscriber_at_info_level() {
+    let (recorder, _guard) = Recorder::start();
+    recorder.limit_to(Level::INFO);
+    run(async {
+        let server = RedisServer::start();
+        let locks = LockManager::connect(server.url()).await.unwrap();
+        let _held = locks.lock("k").ttl(Duration::from_secs(1)).acquire().await.unwrap();
+        server.command::<u8>(&["DEL", "lock:k"]).await;
+        eventually(crate::SOON, || async { recorder.has("lock lost") }).await;
+    });
+}

@@ -14,7 +14,14 @@ use std::{
 };
 
 use tokio::time::Instant;
-use tracing::{Level, Span, dispatcher::with_default, field, level_filters::LevelFilter, span::Entered};
+use tracing::{
+    Dispatch, Level, Span,
+    dispatcher::{get_default, with_default},
+    field,
+    level_filters::LevelFilter,
+    span::Entered,
+    subscriber::NoSubscriber,
+};
 
 use crate::{
     error::{LockError, LostReason, StoreError, StoreErrorKind},
@@ -112,7 +119,7 @@ impl AcquireReport {
             let waited = started.elapsed().as_secs_f64();
             count("distlock_acquired_total", key.template(), None);
             record("distlock_wait_seconds", key, waited);
-            hold.0.record("waited", waited);
+            hold.span.record("waited", waited);
             self.end("granted", || event!(debug, of: key, waited, "lock granted"));
         }
     }
@@ -142,12 +149,16 @@ impl AcquireReport {
 }
 
 /// The span from a grant to the end of the guard. The body runs inside of it.
-#[derive(Default)]
-pub(crate) struct HoldSpan(Slot);
+pub(crate) struct HoldSpan {
+    span: Slot,
+    /// The caller's subscriber, for a loss that the renewal thread notices. That thread does not have a thread-local
+    /// subscriber of the caller, and above DEBUG there is no span to carry it.
+    subscriber: Option<Dispatch>,
+}
 
 impl HoldSpan {
     pub(crate) fn begin(key: &Key) -> Self {
-        Self(Slot::new(|| {
+        let span = Slot::new(|| {
             tracing::debug_span!(
                 target: TARGET,
                 "distlock.hold",
@@ -158,12 +169,14 @@ impl HoldSpan {
                 held = field::Empty,
                 margin = field::Empty
             )
-        }))
+        });
+        let subscriber = get_default(|current| (!current.is::<NoSubscriber>()).then(|| current.clone()));
+        Self { span, subscriber }
     }
 
     /// Enters the span, for one poll of the body.
     pub(crate) fn enter(&self) -> Option<Entered<'_>> {
-        self.0.0.as_deref().map(Span::enter)
+        self.span.0.as_deref().map(Span::enter)
     }
 }
 
@@ -259,7 +272,7 @@ pub(crate) struct Hold {
 
 /// A guard has ended.
 #[cold]
-pub(crate) fn released(key: &Key, HoldSpan(span): &HoldSpan, hold: &Hold) {
+pub(crate) fn released(key: &Key, HoldSpan { span, .. }: &HoldSpan, hold: &Hold) {
     let Hold { outcome, held, margin, longest_pause, drift } = *hold;
     let [held, margin, longest_pause] = [held, margin, longest_pause].map(|time| time.as_secs_f64());
     record("distlock_hold_seconds", key, held);
@@ -271,7 +284,12 @@ pub(crate) fn released(key: &Key, HoldSpan(span): &HoldSpan, hold: &Hold) {
 }
 
 #[cold]
-pub(crate) fn lost(key: &Key, HoldSpan(span): &HoldSpan, reason: LostReason, cause: Option<&StoreError>) {
+pub(crate) fn lost(
+    key: &Key,
+    HoldSpan { span, subscriber }: &HoldSpan,
+    reason: LostReason,
+    cause: Option<&StoreError>,
+) {
     let label = match reason {
         LostReason::Expired => "expired",
         LostReason::NotOwner => "not_owner",
@@ -279,7 +297,12 @@ pub(crate) fn lost(key: &Key, HoldSpan(span): &HoldSpan, reason: LostReason, cau
         LostReason::Shutdown => "shutdown",
     };
     count("distlock_lost_total", key.template(), Some(("reason", label)));
-    span.in_scope(|| event!(warn, of: key, %reason, error = cause.map(field::debug), "lock lost"));
+    let report =
+        || span.in_scope(|| event!(warn, of: key, %reason, error = cause.map(field::debug), "lock lost"));
+    match subscriber {
+        Some(subscriber) => with_default(subscriber, report),
+        None => report(),
+    }
 }
 
 /// This process has broken the lock of the owner with this label.
@@ -292,7 +315,7 @@ pub(crate) fn renewed(key: &Key) {
     count("distlock_renewals_total", key.template(), None);
 }
 
-pub(crate) fn renewal_failed(key: &Key, HoldSpan(span): &HoldSpan, error: &StoreError) {
+pub(crate) fn renewal_failed(key: &Key, HoldSpan { span, .. }: &HoldSpan, error: &StoreError) {
     store_failed(key, error);
     span.in_scope(|| event!(debug, of: key, ?error, "renewal failed, trying again"));
 }
