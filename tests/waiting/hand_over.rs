@@ -97,12 +97,16 @@ async fn a_waiter_whose_process_died_is_skipped() {
     let proxy = Proxy::to(server.port()).await;
     let held = manager(server.url()).await.lock("k").acquire().await.unwrap();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let url = server.url();
+    let network_of_dying = Proxy::to(server.port()).await;
+    let url = network_of_dying.url();
     runtime.spawn(async { manager(url).await.lock("k").wait_forever().acquire().await });
     queue_has(&server, 1).await;
     let waiter = wait_in_queue(&server, &manager(proxy.url()).await, 2).await;
     // The other waiter can receive, and cannot send: it would remove the entry.
     proxy.let_requests_flow(false);
+    // The library's thread dies with a process. Here it survives the runtime, and would remove the entry too.
+    network_of_dying.let_requests_flow(false);
+    network_of_dying.cut();
     runtime.shutdown_background();
     sleep(Duration::from_millis(50)).await;
     assert_eq!(queue_length(&server).await, 2, "the entry of the dead process is still there");
