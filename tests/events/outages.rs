@@ -56,7 +56,6 @@ fn the_next_outage_is_reported_again() {
                 locks.lock("k").acquire().await.unwrap_err();
             }
             server.resume();
-            // A release without an answer would be sent by the library's thread, whose events are not recorded here.
             eventually(SOON, async || locks.lock("other").run(async {}).await.is_ok()).await;
             assert_eq!((recorder.events(DOWN).len(), recorder.events(UP).len()), (outages, outages));
         }

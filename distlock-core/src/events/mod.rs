@@ -13,6 +13,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::Either;
 use tokio::time::Instant;
 use tracing::{
     Dispatch, Level, Span,
@@ -65,6 +66,21 @@ pub(crate) fn is_heard() -> bool {
 
 fn may_want_spans() -> bool {
     LevelFilter::current() >= Level::DEBUG
+}
+
+fn current_subscriber() -> Option<Dispatch> {
+    get_default(|current| (!current.is::<NoSubscriber>()).then(|| current.clone()))
+}
+
+/// Sends a task's events to the caller's subscriber, even if that one is thread-local and the task runs on the
+/// library's thread.
+pub(crate) fn with_current_subscriber<F: Future>(task: F) -> impl Future<Output = F::Output> {
+    match current_subscriber() {
+        Some(subscriber) => {
+            Either::Left(tracing::instrument::WithSubscriber::with_subscriber(task, subscriber))
+        }
+        None => Either::Right(task),
+    }
 }
 
 /// A span; none if no subscriber wants it. Boxed, so that a lease without it does not grow.
@@ -170,8 +186,7 @@ impl HoldSpan {
                 margin = field::Empty
             )
         });
-        let subscriber = get_default(|current| (!current.is::<NoSubscriber>()).then(|| current.clone()));
-        Self { span, subscriber }
+        Self { span, subscriber: current_subscriber() }
     }
 
     /// Enters the span, for one poll of the body.

@@ -40,6 +40,7 @@ use tokio::{
 
 use crate::{
     error::{StoreError, StoreErrorKind},
+    events,
     lease::{Farewell, Lease, Sent},
     runtime::{PerRuntime, own_runtime},
     seam::{self, RuntimeId},
@@ -139,7 +140,8 @@ impl Keeper {
         // Made here and not in the task: a runtime that is shutting down drops the task before its first
         // poll.
         let closed = Arc::clone(&state);
-        seam::spawn(&runtime, Arc::clone(&state).release_all(OnDrop(move || closed.close())));
+        let release_all = Arc::clone(&state).release_all(OnDrop(move || closed.close()));
+        seam::spawn(&runtime, events::with_current_subscriber(release_all));
         let own = || shared.store.works_on_any_runtime().then(own_runtime)?.ok();
         seam::spawn_on_own_thread(&runtime, own, Arc::clone(&state).renew_all());
         if let Some(wake) = watcher {
@@ -147,7 +149,7 @@ impl Keeper {
             seam::spawn_on_own_thread(
                 &runtime,
                 own,
-                KeeperState::release_overdue(Arc::downgrade(&state), wake),
+                events::with_current_subscriber(KeeperState::release_overdue(Arc::downgrade(&state), wake)),
             );
         }
         Ok(Self(Arc::new(LastHandle(state))))

@@ -14,13 +14,14 @@ use std::{
 use futures_util::{FutureExt, future::join_all};
 use tokio::{sync::mpsc::Receiver, time::sleep};
 
-use super::{Keeper, KeeperState};
+use super::{Keeper, KeeperState, Keepers};
 use crate::{
     clock::Moment,
     lease::{Abandoned, Lease},
     options::Release,
     runtime::own_runtime,
     seam,
+    shared::Shared,
     store::retry::send_with_retries,
 };
 
@@ -124,26 +125,24 @@ impl KeeperState {
                 }
             }
             Watched::Owner(owner) => {
-                if let Some(owner) = owner.upgrade() {
-                    self.release_on_own_thread(Abandoned::clone(&owner));
+                // A simulation has no second thread, so the owner's own keeper would get a duplicate.
+                if let Some(owner) = owner.upgrade().filter(|_| !seam::is_simulated()) {
+                    release_in_this_runtime(&self.shared, &self.keepers, Abandoned::clone(&owner));
                 }
             }
         }
     }
 
-    /// Has the keeper of the library's thread release an owner, because this keeper's runtime is stalled or has
-    /// ended. Does nothing if the store only works in the callers' runtime.
+    /// Has the library's thread release an owner, because this keeper's runtime has ended. Does nothing if the store
+    /// only works in the callers' runtime.
     pub(super) fn release_on_own_thread(&self, owner: Abandoned) {
-        if self.wake_watcher.is_none() || seam::is_simulated() {
-            return;
+        if self.wake_watcher.is_some()
+            && !seam::is_simulated()
+            && let Ok(runtime) = own_runtime()
+        {
+            let (shared, keepers) = (Arc::clone(&self.shared), Weak::clone(&self.keepers));
+            runtime.spawn(async move { release_in_this_runtime(&shared, &keepers, owner) });
         }
-        let Ok(runtime) = own_runtime() else { return };
-        let (shared, keepers) = (Arc::clone(&self.shared), self.keepers.upgrade().unwrap_or_default());
-        runtime.spawn(async move {
-            if let Ok(keeper) = Keeper::of_this_runtime(&shared, &keepers) {
-                keeper.accept(owner.into_farewell());
-            }
-        });
     }
 
     /// If it fails, the runtime goes on with its own release, and reports what fails.
@@ -154,5 +153,12 @@ impl KeeperState {
         let release =
             || self.shared.send_release(&lease.key, &lease.owner, keep_until, None, Release::Confirmed);
         lease.is_release_answered.store(send_with_retries(release).await.is_ok(), Ordering::Release);
+    }
+}
+
+/// Gives the owner to the current runtime's keeper, which retries the release until it is confirmed.
+fn release_in_this_runtime(shared: &Arc<Shared>, keepers: &Weak<Keepers>, owner: Abandoned) {
+    if let Ok(keeper) = Keeper::of_this_runtime(shared, &keepers.upgrade().unwrap_or_default()) {
+        keeper.accept(owner.into_farewell());
     }
 }
