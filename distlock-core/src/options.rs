@@ -32,7 +32,7 @@ pub enum Release {
     /// When the body has ended and the release is on its way, before every later command of this runtime. A
     /// short call then takes half the round trips.
     ///
-    /// In return, others may find the key busy for about a round trip more. A program that ends its runtime
+    /// In return, others may find the key busy for about a round trip more. A program that exits
     /// at once leaves the key to its ttl. After a broken connection, or if the server has lost its scripts, a
     /// later command may overtake the release.
     Background,

@@ -264,8 +264,10 @@ impl LockRequest {
     ///
     /// Each holder has a [permit](LockGuard::permit) with a number of its own, and a lease of its own: if it crashes, the
     /// others go on, and its permit is free after its ttl. Waiters are served in the order of their arrival. A lock
-    /// without permits on the same key takes permit 0 and excludes no other. A call without `wait` overtakes no call of
-    /// its runtime that has `wait`: until that one has its permit, it is refused even if another permit is free.
+    /// without permits on the same key takes permit 0 and excludes no other.
+    ///
+    /// Free permits are granted concurrently. A call without `wait` returns `Busy` only if every permit is taken or
+    /// promised to an earlier waiter.
     ///
     /// Set the same number wherever the key is locked. After it was lowered, the higher permits end with their holders.
     /// A quorum has no permits, and permits have no fencing tokens.
@@ -445,8 +447,8 @@ impl LockRequest {
     /// queue to the next waiter of its runtime.
     ///
     /// # Errors
-    /// - [`LockError::Busy`] if the key was held until `wait` ran out. Without `wait`, also if a task of this
-    ///   runtime waits for the key.
+    /// - [`LockError::Busy`] if the key was held until `wait` ran out. Without `wait`, also if the key, or every
+    ///   free permit, is promised to an earlier waiter of this runtime.
     /// - [`LockError::Store`] if the store did not answer: at once without `wait`, else after further
     ///   attempts, for as long as [`StoreErrorKind`](crate::StoreErrorKind) says. An error that is not
     ///   transient ends the wait at once.
@@ -581,7 +583,7 @@ impl LockRequest {
     }
 
     /// Acquires the lock if it is free: one attempt, whatever [`wait`](Self::wait) says. Returns `None` if
-    /// another owner holds the key, or if a task of this runtime waits for it.
+    /// another owner holds the key, or if the key is promised to an earlier waiter of this runtime.
     ///
     /// # Errors
     /// As [`acquire`](Self::acquire), without `Busy`.

@@ -45,8 +45,8 @@ pub use body::{LockedBody, PollChecks};
 /// `let_underscore_drop = "warn"` below `[lints.rust]` in `Cargo.toml` lets it find the first.
 ///
 /// Dropping the guard releases the lock in the background, without blocking and from any thread. With
-/// [`release`](Self::release) the server has confirmed the release when the call returns. If the runtime is
-/// gone, the ttl ends the lease.
+/// [`release`](Self::release) the server has confirmed the release when the call returns. If the process exits
+/// before the background release is sent, the lease expires after its TTL.
 ///
 /// # Examples
 /// ```
