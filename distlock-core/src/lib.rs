@@ -36,6 +36,7 @@
 //! - `keeper`: the task of a runtime that renews leases and cleans up after callers that have gone
 //! - `shared`: what all parts of one manager share; releases and renewals as commands
 //! - `wait_queue`: the queue of a manager's waiters for each key, in one runtime
+//! - `turns`: which of those waiters may send requests to the store
 //! - `lease`: a lease as this process knows it, what comes before it, and what is owed after it
 //! - `store`: the contract of a store; the stores in memory, on Redis and on a quorum
 //! - `events`: what is logged and counted
@@ -79,6 +80,7 @@ mod sync;
 #[cfg(feature = "testing")]
 pub mod testing;
 mod token;
+mod turns;
 mod wait_queue;
 mod web;
 

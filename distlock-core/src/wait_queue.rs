@@ -5,11 +5,8 @@
 //! processes do. A runtime may stand still, so no runtime depends on a task of another.
 //!
 //! # How it works
-//! - The contender has the *turn*, and passes it on through a `Semaphore` when it leaves. That serves waiters in
-//!   their order, and a waiter that is dropped just as it gets the turn passes it to the next.
-//! - A queue has one turn, unless a grant reports that more permits are free. It then gets a turn for each, so that
-//!   many contenders acquire in one round trip. The extra turns end with their contenders, so a full semaphore is
-//!   back to one contender however many calls wait.
+//! - The contender has the *turn*, and passes it on when it leaves. A semaphore with free permits briefly has several
+//!   contenders: see [`Turns`].
 //! - Most keys are free, and wanted by one call. So the first call only puts its key into the map. The queue
 //!   is made by whoever needs it first, with that call as its one waiter, which has the turn.
 //! - [`QueueState`] has everything that a contender must know from the previous one, and from the holder.
@@ -34,7 +31,7 @@ use std::{
 };
 
 use tokio::{
-    sync::{Mutex as AsyncMutex, Notify, Semaphore},
+    sync::{Mutex as AsyncMutex, Notify},
     time::Instant,
 };
 
@@ -48,6 +45,7 @@ use crate::{
     store::{Done, HandOver, NextWaiter},
     sync::Mutex,
     token::OwnerToken,
+    turns::Turns,
 };
 
 /// How often a contender asks that is in the store's queue. Each question also shows that it has not gone.
@@ -78,11 +76,11 @@ fn name(key: &Key) -> Name {
 }
 
 /// The queue of one key.
+#[derive(Default)]
 pub(crate) struct WaitQueue {
     /// How many waiters are in the queue beside one. Changed under the lock of the map only.
     others: AtomicUsize,
-    /// The turns that no waiter has taken.
-    turns: Semaphore,
+    pub(crate) turns: Turns,
     /// Notified when this runtime has released the key.
     pub(crate) released: Notify,
     /// Notified when a lease was left to the contender, or when it has to ask the store even if it is queued
@@ -98,27 +96,9 @@ pub(crate) struct WaitQueue {
     _counted: Counted<{ seam::WAIT_QUEUES }>,
 }
 
-impl Default for WaitQueue {
-    /// Returns a queue whose one waiter has the only turn.
-    fn default() -> Self {
-        Self {
-            others: AtomicUsize::new(0),
-            turns: Semaphore::new(0),
-            released: Notify::new(),
-            wake: Notify::new(),
-            activity: Notify::new(),
-            completion: AsyncMutex::default(),
-            state: Mutex::default(),
-            _counted: Counted::default(),
-        }
-    }
-}
-
 /// What one contender leaves to the next, and what a holder and the contender tell each other.
 #[derive(Default)]
 pub(crate) struct QueueState {
-    /// How many turns exist in addition to the first, whether taken or not.
-    extra_turns: usize,
     /// The conversation of a contender that gave up.
     pub(crate) left: Option<Box<Conversation>>,
     /// The store's latest answer that the key is held, and when it came.
@@ -233,36 +213,9 @@ impl WaitQueue {
         self.others.load(Ordering::Relaxed) + 1
     }
 
-    /// Returns the number of waiters that the store knows nothing of yet.
-    pub(crate) fn waiters_without_turn(&self) -> usize {
-        self.others.load(Ordering::Relaxed).saturating_sub(self.state.lock().extra_turns)
-    }
-
-    /// Waits for a turn. The caller must [pass it on](Self::pass_turn) later.
-    pub(crate) async fn take_turn(&self) {
-        // The semaphore is never closed.
-        if let Ok(turn) = self.turns.acquire().await {
-            turn.forget();
-        }
-    }
-
-    /// Passes a turn to the next waiter, or ends it if it is an extra one.
-    pub(crate) fn pass_turn(&self) {
-        let mut state = self.state.lock();
-        if state.extra_turns > 0 {
-            state.extra_turns -= 1;
-        } else {
-            drop(state);
-            self.turns.add_permits(1);
-        }
-    }
-
-    /// Ends the turns that no waiter has taken, because the store has reported that no permit is free. The caller is a
-    /// contender and keeps its own turn.
-    pub(crate) fn end_spare_turns(&self, state: &mut QueueState) {
-        if state.extra_turns > 0 {
-            state.extra_turns -= self.turns.forget_permits(state.extra_turns);
-        }
+    /// Whether a contender was refused, and is now waiting for a hand-over or for its next poll.
+    pub(crate) fn has_refused_contender(&self) -> bool {
+        self.turns.contenders() > 0 && self.state.lock().retry.is_some()
     }
 
     /// Whether the store has a queue for the key, and the waiter behind this runtime's holder has yet to take
@@ -317,22 +270,14 @@ impl WaitQueue {
         if state.held_here && !state.was_queued {
             state.schedule_retry(lease.granted.at);
         }
-        // The other contenders, whose requests are in flight, will take some of the free permits.
-        let more_turns = usize::from(lease.free_permits.unwrap_or(0)).saturating_sub(state.extra_turns);
-        state.extra_turns += more_turns;
         drop(state);
-        if more_turns > 0 {
-            self.turns.add_permits(more_turns);
+        if let Some(free_permits) = lease.free_permits {
+            self.turns.admit_for(free_permits.into());
         }
     }
 }
 
 impl QueueState {
-    /// Whether the contender's turn will pass to the next waiter, which can then take over its request.
-    pub(crate) fn has_one_turn(&self) -> bool {
-        self.extra_turns == 0
-    }
-
     /// Schedules the attempt after one that was made at `asked`, for whichever waiter is the contender then.
     pub(crate) fn schedule_retry(&mut self, asked: Instant) {
         let (at, delays) = self.retry.get_or_insert((asked, POLLS));

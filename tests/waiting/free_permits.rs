@@ -101,9 +101,9 @@ async fn a_call_without_wait_gets_a_permit_unless_all_are_taken_or_promised() {
     }
 }
 
-/// Another process takes the permits that were reported free, so several calls of one runtime join the queue.
+/// Another process takes the permits that were reported free, so several calls of one runtime are refused.
 #[tokio::test]
-async fn calls_that_lose_the_race_for_free_permits_keep_their_order_and_leave_nothing_behind() {
+async fn calls_that_lose_the_race_for_free_permits_keep_their_order_and_share_one_queue_entry() {
     let server = RedisServer::start();
     let proxy = Proxy::to(server.port()).await;
     let (locks, rival) = (manager(proxy.url() + "?response_timeout=1m").await, manager(server.url()).await);
@@ -114,14 +114,29 @@ async fn calls_that_lose_the_race_for_free_permits_keep_their_order_and_leave_no
         sleep(Duration::from_millis(50)).await;
     }
     let mut held = take(&rival, 4, 5).await;
+    let joined = server.calls(&["zadd"]).await;
     proxy.let_replies_flow(true);
-    queue_has(&server, 4).await;
+    // Four calls join the server's queue, and three of them leave it again.
+    eventually(SOON, async || server.calls(&["zadd"]).await >= joined + 4).await;
+    queue_has(&server, 1).await;
     waiters.remove(2).abort();
-    queue_has(&server, 3).await;
     for waiter in waiters {
         held.push(crate::gets(waiter).await);
         held.remove(0).release().await.unwrap();
     }
     drop(held);
     eventually(SOON, async || server.keys().await.is_empty()).await;
+}
+
+/// Without HELLO there are no messages, so a released permit stays free until the waiter's next poll.
+#[tokio::test]
+async fn a_call_without_wait_leaves_the_last_free_permit_to_a_waiter_that_polls() {
+    let server = RedisServer::start_with(&["--rename-command", "HELLO", "\"\""]);
+    let (locks, rival) = (manager(server.url()).await, manager(server.url()).await);
+    let mut held = take(&rival, 2, 2).await;
+    let waiter = wait_for(semaphore(&locks, 2));
+    sleep(SECOND).await;
+    held.remove(0).release().await.unwrap();
+    assert!(semaphore(&locks, 2).try_acquire().await.unwrap().is_none());
+    assert!(crate::gets(waiter).await.is_held());
 }

@@ -15,9 +15,9 @@ use crate::{
     events::{self, Gauge, Gauged},
     lease::{Event, Lease, Owner, Stage},
     options::Options,
-    shared::Phase,
     store::{Enqueue, Hint, NextWaiter},
-    wait_queue::{Conversation, QueueState, WaitQueue},
+    turns::Ticket,
+    wait_queue::{Conversation, QueueState, SeenHolder, WaitQueue},
 };
 
 impl Call<'_> {
@@ -25,19 +25,25 @@ impl Call<'_> {
     /// deadline has come.
     pub(super) async fn wait_until(&self, deadline: Option<Instant>) -> Answer {
         let _waiting = Gauged::new(Gauge::CallsThatWait, self.key.template());
-        let mut place = Place { call: self, queue: OnceLock::new(), has_turn: true };
         if let Some(queue) = self.keeper.wait_queues.join(self.key) {
-            (place.queue, place.has_turn) = (queue.into(), false);
-            place.has_turn = before(deadline, place.queue().take_turn()).await.is_some();
-            if !place.has_turn || deadline.is_some_and(|deadline| Instant::now() >= deadline) {
-                place.pass_turn();
-                return place.give_up().await;
+            let ticket = queue.turns.join();
+            let mut place = Place { call: self, queue: queue.into(), ticket: Some(ticket) };
+            loop {
+                let has_turn = before(deadline, place.queue().turns.wait(ticket)).await.is_some();
+                if !has_turn || deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+                    place.leave_turns();
+                    return place.give_up().await;
+                }
+                self.admit()?;
+                // Boxed, so that the many calls that wait for their turn, and those for a free key, stay small.
+                let contending = Box::pin(Contender::succeed(&place).contend(None, deadline));
+                match contending.await {
+                    Some(answer) => return answer,
+                    None => place.queue().turns.step_back(ticket),
+                }
             }
-            self.admit()?;
-            // Boxed, so that the many calls that wait for their turn, and those for a free key, stay small.
-            let contending = Box::pin(Contender::succeed(&place).contend(None, deadline));
-            return contending.await;
         }
+        let place = Place { call: self, queue: OnceLock::new(), ticket: Some(Ticket::FIRST) };
         // The first call asks the store at once. The deadline does not cancel this acquire, because its answer says
         // whether the key is held.
         let mut contender = Contender::new(&place);
@@ -54,7 +60,8 @@ impl Call<'_> {
             contender.note(&answer, self.reached_key.at);
             Box::pin(contender.contend(Some(answer), deadline))
         };
-        contending.await
+        // The first call is the oldest waiter and the only contender, so it never steps back.
+        contending.await.unwrap_or_else(|| Err(Refusal::Busy(SeenHolder::default())))
     }
 }
 
@@ -62,7 +69,8 @@ impl Call<'_> {
 struct Place<'a> {
     call: &'a Call<'a>,
     queue: OnceLock<Arc<WaitQueue>>,
-    has_turn: bool,
+    /// `None` once the call has stopped waiting for a turn, or has passed its turn on.
+    ticket: Option<Ticket>,
 }
 
 impl Place<'_> {
@@ -75,9 +83,9 @@ impl Place<'_> {
         self.queue().state.lock()
     }
 
-    fn pass_turn(&mut self) {
-        if mem::take(&mut self.has_turn) {
-            self.queue().pass_turn();
+    fn leave_turns(&mut self) {
+        if let Some(ticket) = self.ticket.take() {
+            self.queue().turns.leave(ticket);
         }
     }
 
@@ -99,11 +107,7 @@ impl Drop for Place<'_> {
         if self.call.keeper.is_of_parent() {
             return;
         }
-        self.pass_turn();
-        // A drain wakes one contender of each queue, and a semaphore may have several.
-        if self.call.keeper.shared.has_reached(Phase::Draining) {
-            self.queue().wake.notify_one();
-        }
+        self.leave_turns();
         if let Some(mut left) = self.call.keeper.wait_queues.leave(self.call.key, self.queue()) {
             self.call.see_off(&mut left.owner);
         }
@@ -164,7 +168,9 @@ impl<'a> Contender<'a> {
     }
 
     /// Sleeps and asks until the key is granted or the deadline has come. `answer` is that to a question before.
-    async fn contend(mut self, mut answer: Option<Answer>, deadline: Option<Instant>) -> Answer {
+    ///
+    /// Returns `None` if the call has to step back, because only one contender may wait at the store.
+    async fn contend(mut self, mut answer: Option<Answer>, deadline: Option<Instant>) -> Option<Answer> {
         let Self { call, place, .. } = self;
         let Options { ttl, fenced, fair, renew, .. } = *call.options;
         place.state().accepts_local_hand_over = (!fair && !fenced && renew).then_some(ttl);
@@ -172,23 +178,29 @@ impl<'a> Contender<'a> {
         let mut failing = None;
         let is_asking = loop {
             match answer {
-                Some(Ok(lease)) => return Ok(lease),
+                Some(Ok(lease)) => return Some(Ok(lease)),
                 Some(Err(Refusal::Failed(error))) => {
                     let since = failing.map_or_else(Instant::now, |(since, _)| since);
                     if since.elapsed() >= error.is_borne_for(ttl) {
-                        return Err(error.into());
+                        return Some(Err(error.into()));
                     }
                     failing = Some((since, error));
                 }
                 _ => failing = None,
             }
             if let Some(due_at) = self.due_at() {
-                let Some(handed_over) = before(deadline, self.sleep(due_at)).await else { break false };
-                if let Some(lease) = handed_over? {
-                    place.queue().note_granted(&lease);
-                    return Ok(lease);
+                if place.ticket.is_some_and(|ticket| place.queue().turns.must_step_back(ticket)) {
+                    return None;
                 }
-                self.talk.ask_at = None;
+                match before(deadline, self.sleep(due_at)).await {
+                    None => break false,
+                    Some(Err(error)) => return Some(Err(error.into())),
+                    Some(Ok(Some(lease))) => {
+                        place.queue().note_granted(&lease);
+                        return Some(Ok(lease));
+                    }
+                    Some(Ok(None)) => self.talk.ask_at = None,
+                }
             }
             answer = before(deadline, self.ask()).await;
             if answer.is_none() {
@@ -196,14 +208,14 @@ impl<'a> Contender<'a> {
             }
         };
         if let Some((_, error)) = failing {
-            return Err(error.into());
+            return Some(Err(error.into()));
         }
         if is_asking && !place.state().was_busy_since(call.reached_key.at) {
             // No answer has said yet whether the key is held. So the call waits for the first answer, as without
             // `wait`.
-            return self.ask().await;
+            return Some(self.ask().await);
         }
-        place.give_up().await
+        Some(place.give_up().await)
     }
 
     /// When the next question is due; `None` means at once.
@@ -268,7 +280,6 @@ impl<'a> Contender<'a> {
         self.place.queue().activity.notify_one();
         let (heard, mut state) = (Instant::now(), self.place.state());
         state.schedule_retry(asked);
-        self.place.queue().end_spare_turns(&mut state);
         if let Err(Refusal::Busy(seen)) = answer {
             state.note_holder(seen.clone(), heard);
             self.talk.ask_at = self.is_queued().then(|| state.note_queued(heard));
@@ -292,11 +303,13 @@ impl Drop for Contender<'_> {
         if call.keeper.is_of_parent() {
             return;
         }
+        // Only the last contender passes its turn on. Nobody would take over what another one leaves.
+        let has_successor = place.queue().turns.contenders() == 1;
         let mut state = place.state();
         if let Some(question) = &talk.owner.question {
             state.schedule_retry(question.sent.at);
         }
-        if talk.owner.is_worth_resuming() && state.has_one_turn() {
+        if talk.owner.is_worth_resuming() && has_successor {
             let unknown = Owner::new(talk.owner.token);
             let owner = mem::replace(&mut talk.owner, unknown);
             state.left = Some(Box::new(Conversation { owner, ..*talk }));

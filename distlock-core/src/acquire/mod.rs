@@ -96,25 +96,37 @@ impl Call<'_> {
     /// Asks for the key, and waits for it so long.
     pub(crate) async fn acquire(&self, wait: Wait) -> Result<LockGuard, LockError> {
         let answer = match wait {
+            // A call without `wait` must not overtake the waiters of this runtime, even if the key is free.
             Wait::No => match self.keeper.wait_queues.find(self.key) {
                 None => self.acquire_now().await,
-                Some(queue) => Box::pin(self.acquire_behind(&queue)).await,
+                Some(queue) if queue.waiters() >= self.key.permits() => self.ask_who_holds().await,
+                Some(queue) => {
+                    return Box::pin(self.acquire_behind(&queue))
+                        .await
+                        .map_err(|refusal| self.error_for(refusal));
+                }
             },
             wait => self.wait_until(wait.deadline(self.began)).await,
         };
         match answer {
             Ok(lease) => Ok(LockGuard::new(lease, self.keeper.clone())),
-            Err(Refusal::Failed(error)) => Err(error.for_key(self.key.name())),
-            Err(Refusal::Busy(SeenHolder { remaining, mut holder })) => {
+            Err(refusal) => Err(self.error_for(refusal)),
+        }
+    }
+
+    fn error_for(&self, refusal: Refusal) -> LockError {
+        match refusal {
+            Refusal::Failed(error) => error.for_key(self.key.name()),
+            Refusal::Busy(SeenHolder { remaining, mut holder }) => {
                 if let Some(holder) = &mut holder {
                     holder.remaining = remaining;
                 }
-                Err(LockError::Busy {
+                LockError::Busy {
                     key: self.key.name().to_owned(),
                     waited: self.began.elapsed(),
                     remaining,
                     holder,
-                })
+                }
             }
         }
     }
@@ -125,20 +137,22 @@ impl Call<'_> {
         self.ask(&mut asking.owner, None, &self.reached_key).await
     }
 
-    /// Acquires for a call without `wait` while other calls of this runtime wait. The call must not overtake them, even
-    /// if the key is free, so it only gets a permit that none of them needs.
-    async fn acquire_behind(&self, queue: &WaitQueue) -> Answer {
-        if queue.waiters() >= self.key.permits() {
-            return self.ask_who_holds().await;
-        }
-        // The store already counts the permits of contenders, whose requests were sent before this one.
-        let promised = queue.waiters_without_turn();
+    /// Acquires a permit for a call without `wait`, but only one that no waiter of this runtime needs.
+    async fn acquire_behind(&self, queue: &WaitQueue) -> Result<LockGuard, Refusal> {
+        // The store counts the permits of requests in flight, because those were sent before this one.
+        let (mut promised, had_refused_contender) = (queue.turns.waiting(), queue.has_refused_contender());
         let lease = self.acquire_now().await?;
-        if lease.free_permits.is_some_and(|free| usize::from(free) < promised) {
-            LockGuard::new(lease, self.keeper.clone()).let_go();
+        let (free_permits, guard) = (lease.free_permits, LockGuard::new(lease, self.keeper.clone()));
+        if had_refused_contender {
+            // A contender that was handed a permit meanwhile takes it now. One that polls still needs a free one.
+            tokio::task::yield_now().await;
+            promised += usize::from(queue.has_refused_contender());
+        }
+        if free_permits.is_some_and(|free| usize::from(free) < promised) {
+            guard.let_go();
             return Err(Refusal::Busy(SeenHolder::default()));
         }
-        Ok(lease)
+        Ok(guard)
     }
 
     /// Lets the call ask the store, unless the manager ends.
