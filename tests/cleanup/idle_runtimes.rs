@@ -66,6 +66,17 @@ fn a_guard_that_is_dropped_as_the_last_runtime_ends_is_released() {
     current_thread().block_on(is_freed(&server));
 }
 
+#[test]
+fn a_release_that_an_ending_runtime_leaves_to_an_idle_one_is_sent() {
+    let server = RedisServer::start();
+    let (idle, ending) = (current_thread(), current_thread());
+    let locks = idle.block_on(manager(server.url()));
+    idle.block_on(locks.lock("earlier").run(async {})).unwrap();
+    drop(ending.block_on(locks.lock("k").acquire()).unwrap());
+    drop(ending);
+    current_thread().block_on(is_freed(&server));
+}
+
 /// The store forgets a waiter when it sends the waiter's release, so an empty queue also shows that no memory leaks.
 #[test]
 fn waits_leave_the_queue_when_their_runtimes_end() {

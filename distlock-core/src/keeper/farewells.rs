@@ -76,6 +76,18 @@ impl KeeperState {
         None
     }
 
+    /// Accepts a farewell of another runtime's keeper. That keeper's watch ends with its runtime, and this runtime may be
+    /// idle, so this keeper watches the release too.
+    pub(super) fn adopt(&self, farewell: Farewell) -> Option<Farewell> {
+        if let Some(lease) = &farewell.lease {
+            self.watch_release(lease);
+        }
+        if let Some(owner) = &farewell.abandoned {
+            self.watch_abandoned(owner);
+        }
+        self.accept(farewell)
+    }
+
     /// The task of farewells, on the runtime of the callers. `_closing` is dropped with it.
     pub(super) async fn release_all(self: Arc<Self>, _closing: impl Sized) {
         // The farewells whose first release has no answer. One that has failed may wait for long, and does not hold
@@ -274,7 +286,7 @@ impl KeeperState {
         // The answer to what was sent never comes.
         farewell.life.lost_question |= matches!(farewell.sent.take(), Some(Sent::Question(_)));
         let others = self.keepers.upgrade().unwrap_or_default().all();
-        if let Some(left) = others.iter().try_fold(farewell, |farewell, keeper| keeper.accept(farewell)) {
+        if let Some(left) = others.iter().try_fold(farewell, |farewell, keeper| keeper.adopt(farewell)) {
             self.give_up(&left, &"the runtime was shut down");
             self.release_on_own_thread(left.to_abandoned());
         }

@@ -175,7 +175,7 @@ impl Keeper {
         let stays = self.is_of_this_runtime() || is_asking && !self.is_gone();
         // Without a manager, the keeper that is started here ends when it has done this.
         let here = || Self::of_this_runtime(&self.shared, &self.keepers.upgrade().unwrap_or_default()).ok();
-        let left = if !stays && let Some(here) = here() { here.accept(farewell) } else { Some(farewell) };
+        let left = if !stays && let Some(here) = here() { here.adopt(farewell) } else { Some(farewell) };
         if let Some(farewell) = left.and_then(|farewell| self.accept(farewell)) {
             self.leave_to_another(farewell);
         }
