@@ -291,6 +291,8 @@ impl Waiters {
             if has_not_asked {
                 (waiter.ttl, waiter.channel) = (ttl, Arc::clone(channel));
                 waiter.entries.push(entry.to_owned());
+                // The entry can be handed the key even if nobody ever reads the reply to the release.
+                waiter.asked.get_or_insert_with(Moment::now);
             }
             has_not_asked
         });
@@ -450,6 +452,21 @@ mod tests {
             waiters.message(channel, &[Value::Nil, Value::BulkString(text.clone().into_bytes())]);
             assert_eq!(matches!(waiters.hint(owner).await, Hint::HandedOver(_)), is_believed, "{channel}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_hand_over_to_a_named_waiter_counts_from_the_release_if_its_entry_went_missing() {
+        let (waiters, owner, channel) = (Arc::<Waiters>::default(), OwnerToken::random(), &"channel".into());
+        waiters.asks(&owner, TTL, None, channel);
+        let named_at = Instant::now();
+        assert!(waiters.try_name(&owner, TTL, "named", channel));
+        sleep(TTL * 2).await;
+        waiters.asks(&owner, TTL, Some("own".to_owned()), channel);
+        waiters.may_have_missed_grant(&owner);
+        waiters.note_queued(&owner, "own", Moment::now());
+        tell(&waiters, &owner);
+        let Hint::HandedOver(lease) = waiters.hint(owner).await else { panic!("no hand-over") };
+        assert_eq!(lease.since.at, named_at);
     }
 
     #[test]
