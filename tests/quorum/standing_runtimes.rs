@@ -46,3 +46,17 @@ fn an_acquire_waits_a_bounded_time_for_the_answers_of_a_runtime_that_stands_stil
         acquire.await.unwrap().release().await.unwrap();
     });
 }
+
+/// A call that skips every node returns at its first poll, so `block_on` never gets to run the probes.
+#[test]
+fn a_runtime_that_only_runs_short_calls_notices_that_the_nodes_are_back() {
+    let mut servers = crate::servers::<3>();
+    let (short, locks) = (runtime(), crate::quorum(&servers).build().unwrap());
+    servers.iter_mut().for_each(test_support::RedisServer::stop);
+    for _ in 0..3 {
+        short.block_on(locks.lock("k").acquire()).unwrap_err();
+    }
+    servers.iter_mut().for_each(test_support::RedisServer::start_again);
+    std::thread::sleep(Duration::from_millis(2100));
+    short.block_on(locks.lock("k").run(async {})).unwrap();
+}

@@ -1,6 +1,7 @@
 //! One of a quorum's nodes: its store, whether it answers, and the order of what is sent to it.
 
 use std::{
+    pin::pin,
     sync::{
         Arc, Weak,
         atomic::{AtomicBool, Ordering},
@@ -31,6 +32,11 @@ pub(super) const PROBE_KEY: &str = "distlock-probe";
 /// How many commands of one runtime a node may leave unanswered. Beyond that, new commands skip the node, so
 /// that a node that hangs costs a bounded amount of memory however long its response timeout is.
 const MOST_UNANSWERED: usize = 16_384;
+
+/// How often a probe records that its runtime is running.
+const PROBE_BEAT: Duration = Duration::from_millis(500);
+/// After this long without such a record, commands no longer skip the node.
+const PROBE_SILENCE: Duration = Duration::from_secs(2);
 
 /// How long commands wait for the answer to a late one of another runtime, which may stand still.
 const PATIENCE_WITH_OTHER_RUNTIMES: Duration = Duration::from_millis(100);
@@ -78,6 +84,16 @@ impl Late {
 struct Outage {
     error: StoreError,
     probe: JoinHandle<()>,
+    /// When the probe last ran.
+    probe_seen: Instant,
+}
+
+impl Outage {
+    /// Whether the probe is running. In a runtime that is only driven by short `block_on` calls, it does not run
+    /// unless a call has to wait for something, so commands must go through.
+    fn is_being_probed(&self) -> bool {
+        !self.probe.is_finished() && self.probe_seen.elapsed() <= PROBE_SILENCE
+    }
 }
 
 impl Node {
@@ -97,7 +113,7 @@ impl Node {
     pub(super) fn check(&self) -> Result<(), StoreError> {
         let Some(outage) = self.outages.current() else { return Ok(()) };
         match &*outage.lock() {
-            Some(outage) if !outage.probe.is_finished() => {
+            Some(outage) if outage.is_being_probed() => {
                 Err(StoreError::new(StoreErrorKind::Unavailable, "it did not answer")
                     .with_source(outage.error.clone()))
             }
@@ -127,7 +143,11 @@ impl Node {
         if outage.as_ref().is_some_and(|outage| !outage.probe.is_finished()) {
             return;
         }
-        *outage = Some(Outage { error: error.clone(), probe: seam::spawn_here(probe(Arc::downgrade(self))) });
+        *outage = Some(Outage {
+            error: error.clone(),
+            probe: seam::spawn_here(probe(Arc::downgrade(self))),
+            probe_seen: Instant::now(),
+        });
         drop(outage);
         if !self.is_reported_down.swap(true, Ordering::Relaxed) {
             events::node_down(&self.name, error);
@@ -174,15 +194,23 @@ fn means_down(error: &StoreError) -> bool {
     matches!(error.kind(), Unreachable | Disconnected | TimedOut)
 }
 
-/// Queries a node that is down until it responds.
+/// Queries a node that is down until it responds, and records meanwhile that this runtime is running.
 async fn probe(node: Weak<Node>) {
-    let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
-    loop {
-        sleep(backoff.next_delay()).await;
-        let inspect = node.upgrade().map(|node| node.store.inspect(&Key::stored("", PROBE_KEY)));
-        let Some(inspect) = inspect else { return };
-        if !inspect.await.is_err_and(|error| means_down(&error)) {
-            break;
+    let mut response = pin!(async {
+        let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
+        loop {
+            sleep(backoff.next_delay()).await;
+            let inspect = node.upgrade().map(|node| node.store.inspect(&Key::stored("", PROBE_KEY)));
+            let Some(inspect) = inspect else { return };
+            if !inspect.await.is_err_and(|error| means_down(&error)) {
+                return;
+            }
+        }
+    });
+    while timeout(PROBE_BEAT, response.as_mut()).await.is_err() {
+        let Some(outage) = node.upgrade().and_then(|node| node.outages.current()) else { return };
+        if let Some(outage) = &mut *outage.lock() {
+            outage.probe_seen = Instant::now();
         }
     }
     if let Some(node) = node.upgrade()
