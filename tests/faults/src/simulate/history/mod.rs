@@ -419,6 +419,8 @@ impl History {
 
     /// Calls of one runtime are served in their order, without faults. A call that is not fair is not.
     /// Whatever goes wrong, a call without `wait` overtakes no waiter.
+    ///
+    /// Permits are acquired concurrently, so a call may start before earlier waiters if there can be a permit for each.
     fn check_order(&mut self, id: CallId) {
         let call = &self.calls[id];
         let has_order = self.plan.is_quiet() || call.plan.wait == Wait::None;
@@ -433,7 +435,8 @@ impl History {
                 // It may just have learned that its work is done.
                 && other.plan.once.is_none()
         };
-        if let Some(other) = self.calls.iter().position(is_passed_over) {
+        let mut passed_over = self.calls.iter().enumerate().filter(|(_, other)| is_passed_over(other));
+        if let Some((other, _)) = passed_over.nth(call.plan.permits - 1) {
             self.violated(format!("call {id} was served before call {other} of its runtime"));
         }
     }
