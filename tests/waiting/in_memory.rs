@@ -75,7 +75,7 @@ async fn waiters_of_several_managers_are_served_in_the_order_of_arrival() {
             }
         };
         let order = order_of([2, 2, 1, 0, 0, 2, 1, 1, 0].map(request), release).await;
-        assert_eq!(order, Vec::from_iter(0..9), "{permits} permits, at least {at_least:?}");
+        assert_eq!(order, (0..9).collect::<Vec<_>>(), "{permits} permits, at least {at_least:?}");
     }
 }
 

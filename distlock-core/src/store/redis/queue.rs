@@ -305,7 +305,7 @@ impl Link {
                     self.waiters().tell(&channel.name, || self.key.clone(), next, granted, Some(*sent));
                 }
                 Ok(Some((Standing::Waits | Standing::Requeued, _))) => {
-                    self.waiters().note_queued(next, entry, *sent)
+                    self.waiters().note_queued(next, entry, *sent);
                 }
                 Ok(Some((Standing::Polls, _))) => self.polls(next),
                 Err(error) if error.outcome_unknown() => self.waiters().named_in_doubt(&self.key, next),

@@ -171,7 +171,7 @@ impl<'a> Call<'a> {
             return Ok(());
         }
         self.check_duration()?;
-        match paid.map_err(|error| error.downcast::<LockError>()) {
+        match paid.map_err(<dyn std::error::Error + Send + Sync>::downcast::<LockError>) {
             Ok((run, paid)) if paid == amount => self.skipped(self.load.replay_key(), Some(run)),
             Ok((_, paid)) => self.log.broke(&format!("the result for {paid} was replayed for {amount}")),
             Err(Ok(error)) => match *error {

@@ -180,7 +180,7 @@ impl PerRuntimeConnection {
                 }
                 // This error may be temporary, so the next connection tries RESP3 again.
                 Err(error) if manners < WITHOUT_MESSAGES && rejects_hello(&error) => {
-                    manners = WITHOUT_MESSAGES
+                    manners = WITHOUT_MESSAGES;
                 }
                 Err(error) if manners < WITHOUT_MESSAGES && hung_up(&error) => manners += 1,
                 connected => {

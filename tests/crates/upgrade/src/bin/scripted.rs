@@ -14,7 +14,7 @@ use tokio::{
     sync::oneshot,
 };
 
-const WINDOW: Duration = Duration::from_secs(3600);
+const WINDOW: Duration = Duration::from_secs(1000);
 
 type Outcome = Result<String, Box<dyn Error + Send + Sync>>;
 
