@@ -98,3 +98,25 @@ async fn a_command_that_ended_after_its_lease_is_reported_as_lost() {
     running.signal("CONT").await;
     assert_eq!(running.ended().await.0, 74);
 }
+
+#[tokio::test]
+async fn a_command_keeps_its_lock_when_the_server_accepts_no_more_connections() {
+    let server = RedisServer::start();
+    let mut running = start(&server, "6s", &[], "echo ready; sleep 9; echo finished").await;
+    server.command::<()>(&["CONFIG", "SET", "maxclients", "1"]).await;
+    tokio::time::sleep(Duration::from_secs(8)).await;
+    assert_eq!(running.rest().await, ["finished"]);
+    let (status, messages) = running.ended().await;
+    assert_eq!(status, 0, "{messages}");
+}
+
+#[tokio::test]
+async fn the_message_of_a_lost_lock_names_why_the_renewals_failed() {
+    let server = RedisServer::start();
+    let mut running = start(&server, "3s", &[], STUBBORN).await;
+    server.command::<()>(&["ACL", "SETUSER", "default", "-eval", "-evalsha", "-set"]).await;
+    running.rest().await;
+    let (status, messages) = running.ended().await;
+    assert_eq!(status, 74);
+    assert!(messages.contains("the last renewal failed") && messages.contains("NOPERM"), "{messages}");
+}
