@@ -107,6 +107,7 @@ impl Queue {
         self.waiters.extract_if(.., |waiter| waiter.request.owner == *owner).count() > 0
     }
 
+    #[cfg(feature = "testing")]
     pub(super) fn clear(&mut self) {
         self.waiters.clear();
     }
