@@ -2,37 +2,38 @@
 
 use std::{
     future::poll_fn,
+    pin::pin,
     sync::atomic::{AtomicU32, Ordering},
     task::Poll,
     time::Duration,
 };
 
 use distlock::{Key, LockError, LockGuard, LockManager, LostReason, Store, StoreError, StoreErrorKind};
+use futures_util::FutureExt;
 use test_support::in_time;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, advance, sleep, sleep_until};
 
 use super::{A_DAY, SOON, lost};
 use crate::altered_store::{AlteredStore, Operation};
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_lease_that_ends_between_two_polls_keeps_the_body_from_the_second() {
     let locks = LockManager::in_memory();
     let polls = AtomicU32::new(0);
-    let body = locks.lock("job").ttl(Duration::from_millis(50)).run(poll_fn(|cx| {
+    let ttl = Duration::from_secs(30);
+    let mut call = pin!(locks.lock("job").ttl(ttl).run(poll_fn(|_| {
         polls.fetch_add(1, Ordering::SeqCst);
-        cx.waker().wake_by_ref();
         Poll::Pending
-    }));
-    let block = async {
-        while polls.load(Ordering::SeqCst) == 0 {
-            tokio::task::yield_now().await;
-        }
-        // Blocks the keeper too, so that only the look at the lease before the next poll can notice the loss.
-        std::thread::sleep(Duration::from_millis(120));
-        polls.load(Ordering::SeqCst)
-    };
-    let (reason, polls_before) = tokio::join!(lost(A_DAY, body), block);
-    assert_eq!(reason, LostReason::Expired);
+    })));
+    while polls.load(Ordering::SeqCst) == 0 {
+        assert!(call.as_mut().now_or_never().is_none());
+        tokio::task::yield_now().await;
+    }
+    // `advance` moves the clock in its first poll, and then yields. It is dropped there, so that the keeper does
+    // not run, and only the check before the next poll can notice the loss.
+    let _ = advance(ttl * 2).now_or_never();
+    let polls_before = polls.load(Ordering::SeqCst);
+    assert_eq!(lost(A_DAY, call).await, LostReason::Expired);
     assert_eq!(polls.load(Ordering::SeqCst), polls_before);
 }
 
