@@ -93,10 +93,12 @@ async fn a_hanging_server_is_given_up_after_the_response_timeout() {
     locks.lock("order:42").wait(Duration::from_millis(300)).acquire().await.unwrap_err();
     assert!(start.elapsed() < SOON);
     server.resume();
-    // The call that was given up may be executed after the server has answered others.
+    // The server now runs the first request that timed out.
     eventually(SOON, || async { server.calls(&["set"]).await >= 2 }).await;
+    // The second call may still be connecting, so its request can arrive at any time. Both leases are released
+    // long before their TTL of 30 s.
+    locks.lock("order:42").wait(SOON).acquire().await.unwrap().release().await.unwrap();
     eventually(SOON, || async { server.keys().await.is_empty() }).await;
-    works(&locks).await;
 }
 
 #[tokio::test]
@@ -235,8 +237,11 @@ async fn a_connection_that_was_forgotten_in_silence_costs_no_lease_that_replicas
 
 /// The timers of this host's connections to the port, with the time that is left of each.
 #[cfg(target_os = "linux")]
-fn timers_of(port: u16) -> Vec<(String, Duration)> {
-    let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
+async fn timers_of(port: u16) -> Vec<(String, Duration)> {
+    // The table lists every socket of the host, and reading it can take seconds. If that blocked the runtime, the
+    // managers' commands would time out, and they would close the connections that the test counts.
+    let read = tokio::task::spawn_blocking(|| std::fs::read_to_string("/proc/net/tcp"));
+    let table = read.await.unwrap().unwrap();
     let rows = table.lines().map(|row| row.split_whitespace().collect::<Vec<_>>());
     rows.filter(|row| row[2].ends_with(&format!(":{port:04X}")) && row[3] == "01")
         .map(|row| {
@@ -254,7 +259,7 @@ async fn every_connection_is_probed_within_a_minute_of_silence() {
         // The timer of a keepalive, and not that of a packet that is sent again.
         let is_soon = |(timer, left): &(_, _)| timer == "02" && *left <= Duration::from_secs(60);
         eventually(SOON, async || {
-            let timers = timers_of(port);
+            let timers = timers_of(port).await;
             // Renewals have a connection of their own when the first is due.
             timers.len() >= connections && timers.iter().all(is_soon)
         })
