@@ -38,6 +38,10 @@ impl<S: Store> Store for Counted<S> {
         self.store.inspect(key)
     }
 
+    fn inspect_all(&self, key: &Key) -> StoreFuture<Vec<Holder>> {
+        self.store.inspect_all(key)
+    }
+
     fn list(&self, namespace: &str, prefix: &str) -> HolderPages {
         self.store.list(namespace, prefix)
     }

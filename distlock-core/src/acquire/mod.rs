@@ -43,7 +43,7 @@ use crate::{
         clock::Moment,
         error::{LockError, StoreError, StoreErrorKind},
         holder::HolderKind,
-        key::Key,
+        key::{Key, clamp_permits},
         options::{Options, Wait},
         token::OwnerToken,
     },
@@ -268,7 +268,7 @@ impl Call<'_> {
         let (event, failure) = match result {
             Ok(Acquired::Granted { fence, permit, free_permits, grant }) => {
                 owner.state.step(Event::Granted, now.at);
-                let free_permits = free_permits.and_then(|free| free.min(key.permits() - 1).try_into().ok());
+                let free_permits = free_permits.map(|free| clamp_permits(free.min(key.permits() - 1)));
                 let granted = GrantTerms { fence, permit, free_permits, ..GrantTerms::new(sent, ttl) };
                 if owner.state.in_doubt {
                     // Boxed so that this rare path does not enlarge the future of every attempt.

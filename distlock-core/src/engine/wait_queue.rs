@@ -64,6 +64,10 @@ const HEARTBEAT_JITTER: f64 = 0.15;
 /// more, so this only limits the wasted requests of readers that are behind the next writer.
 const MAX_READERS_ADMITTED: usize = 512;
 
+/// How many waiters request a permit concurrently when that many are free. Each grant admits more. Other processes
+/// see the same free permits, so this limits the requests that are wasted when they all race for them.
+const MAX_ADMITTED_FOR_PERMITS: usize = 512;
+
 /// Servers round the remaining TTL down to whole milliseconds.
 const ROUNDING: Duration = Duration::from_millis(1);
 
@@ -292,7 +296,7 @@ impl WaitQueue {
         if lease.key.is_shared() {
             self.turns.admit_for(MAX_READERS_ADMITTED);
         } else if let Some(free_permits) = lease.free_permits {
-            self.turns.admit_for(free_permits.into());
+            self.turns.admit_for(MAX_ADMITTED_FOR_PERMITS.min(free_permits.into()));
         }
     }
 }

@@ -2,13 +2,11 @@
 
 use std::{fmt, vec};
 
-use futures_util::future::try_join_all;
-
 use super::handle::LockManager;
 use crate::{
     store::{HolderPages, retry::send_with_retries},
     telemetry::events,
-    types::{error::LockError, holder::Holder, key::Key, limits::MAX_PERMITS},
+    types::{error::LockError, holder::Holder},
 };
 
 impl LockManager {
@@ -49,7 +47,9 @@ impl LockManager {
     /// ```
     #[doc(alias("who", "is_locked"))]
     pub async fn inspect(&self, key: impl AsRef<str>) -> Result<Option<Holder>, LockError> {
-        self.holder_of(self.key(key.as_ref())?).await
+        let key = self.key(key.as_ref())?;
+        let response = send_with_retries(|| self.state().store.inspect(&key)).await;
+        response.map_err(|error| error.for_key(key.name()))
     }
 
     /// Returns all holders of a semaphore, ordered by [permit](crate::LockRequest::permits) number.
@@ -78,14 +78,7 @@ impl LockManager {
     /// ```
     pub async fn inspect_all(&self, key: impl AsRef<str>) -> Result<Vec<Holder>, LockError> {
         let key = self.key(key.as_ref())?;
-        let permits = if self.state().capabilities.permits { MAX_PERMITS } else { 1 };
-        // Query all permits concurrently, in one round trip.
-        let holders = try_join_all((0..permits).map(|permit| self.holder_of(key.at_permit(permit)))).await?;
-        Ok(holders.into_iter().flatten().collect())
-    }
-
-    async fn holder_of(&self, key: Key) -> Result<Option<Holder>, LockError> {
-        let response = send_with_retries(|| self.state().store.inspect(&key)).await;
+        let response = send_with_retries(|| self.state().store.inspect_all(&key)).await;
         response.map_err(|error| error.for_key(key.name()))
     }
 

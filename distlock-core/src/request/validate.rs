@@ -8,7 +8,9 @@ use crate::{
     types::{
         error::{LockError, Setting},
         key::Key,
-        limits::{GrantDelay, MAX_KEYS, MAX_PERMITS, MAX_TTL, MIN_TTL, check_grant_delay, check_ttl},
+        limits::{
+            GrantDelay, MAX_BUILT_IN_PERMITS, MAX_KEYS, MAX_TTL, MIN_TTL, check_grant_delay, check_ttl,
+        },
         options::{Options, misuse},
     },
 };
@@ -21,7 +23,7 @@ impl LockRequest {
         }
         let key = self.key(&self.name)?;
         let Self { manager, name, options, .. } = self;
-        options.check(name, manager.grant_delay(), manager.state().capabilities.permits)?;
+        options.check(name, manager.grant_delay(), manager.state().capabilities.permit_limit())?;
         if options.shared && !manager.state().capabilities.shared {
             return Err(misuse(
                 name,
@@ -62,9 +64,8 @@ impl Options {
     ///
     /// # Errors
     /// - [`LockError::InvalidDuration`] if a duration is out of range.
-    /// - [`LockError::Config`] if settings conflict, if `permits` is out of range, or if the request is for a
-    ///   semaphore and `grants_permits` is false.
-    fn check(&mut self, key: &str, delay: Option<GrantDelay>, grants_permits: bool) -> Result<(), LockError> {
+    /// - [`LockError::Config`] if settings conflict, or if `permits` exceeds the store's `permit_limit`.
+    fn check(&mut self, key: &str, delay: Option<GrantDelay>, permit_limit: usize) -> Result<(), LockError> {
         let invalid = |setting, value, reason: String| LockError::InvalidDuration {
             key: key.to_owned(),
             setting,
@@ -95,18 +96,23 @@ impl Options {
             return Err(invalid(Setting::AtLeast, self.at_least, reason));
         }
         match self.permits {
-            0 | 1 => Ok(()),
-            2..=MAX_PERMITS if grants_permits => Ok(()),
-            2..=MAX_PERMITS => Err(misuse(
+            permits if permits <= permit_limit => Ok(()),
+            _ if permit_limit == 1 => Err(misuse(
                 key,
                 "this store does not support semaphores (it is Redlock, or a custom store without permits); \
                  remove `permits`, or use a single Redis server, Redis Cluster, PostgreSQL or the in-memory store",
             )),
+            permits if permit_limit == MAX_BUILT_IN_PERMITS => Err(misuse(
+                key,
+                format!(
+                    "`permits` is {permits}, but a semaphore has at most 10,000 permits; use a lower limit"
+                ),
+            )),
             permits => Err(misuse(
                 key,
                 format!(
-                    "`permits` is {permits}, but a semaphore has between 1 and 64 permits; for a higher \
-                     limit, spread the calls over several keys with up to 64 permits each"
+                    "`permits` is {permits}, but this store supports at most {permit_limit} permits; use a lower \
+                     limit, or raise `Capabilities::max_permits` in the custom store"
                 ),
             )),
         }
@@ -121,27 +127,29 @@ mod tests {
     fn at_least_fits_into_the_ttl() {
         let mut options = Options::new(Duration::from_secs(1));
         options.at_least = Duration::from_secs(1);
-        assert!(options.check("k", None, false).is_ok());
+        assert!(options.check("k", None, 1).is_ok());
         options.at_least += Duration::from_nanos(1);
         assert!(matches!(
-            options.check("k", None, false),
+            options.check("k", None, 1),
             Err(LockError::InvalidDuration { setting: Setting::AtLeast, .. })
         ));
     }
+
     #[test]
-    fn permits_are_few_and_have_neither_tokens_nor_local_hand_overs() {
-        let check = |change: fn(&mut Options), grants_permits| {
+    fn permits_are_limited_by_the_store_and_have_neither_tokens_nor_local_hand_overs() {
+        let check = |change: fn(&mut Options), permit_limit| {
             let mut options = Options::new(Duration::from_secs(1));
             options.permits = 64;
             change(&mut options);
-            options.check("k", None, grants_permits).is_ok()
+            options.check("k", None, permit_limit).is_ok()
         };
-        assert!(check(|_| {}, true));
-        assert!(!check(|_| {}, false));
+        assert!(check(|_| {}, 64));
+        assert!(!check(|_| {}, 1));
+        assert!(check(|options| options.permits = 65, 65));
         let refused: [fn(&mut Options); 3] =
             [|options| options.permits = 65, |options| options.fenced = true, |options| options.fair = false];
-        assert!(refused.iter().all(|change| !check(*change, true)));
+        assert!(refused.iter().all(|change| !check(*change, 64)));
         let is_a_plain_lock: fn(&mut Options) = |options| (options.permits, options.fenced) = (1, true);
-        assert!(check(is_a_plain_lock, false));
+        assert!(check(is_a_plain_lock, 1));
     }
 }

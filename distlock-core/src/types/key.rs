@@ -9,7 +9,7 @@ use std::{
 
 use crate::types::{
     error::{KeyFault, LockError},
-    limits::{MAX_KEY_BYTES, MAX_PERMITS},
+    limits::{MAX_BUILT_IN_PERMITS, MAX_KEY_BYTES},
 };
 
 /// A validated lock key, including its namespace.
@@ -29,9 +29,9 @@ pub struct Key {
     /// The template that the name was rendered from, for events and metrics.
     template: &'static str,
     /// The maximum number of concurrent holders.
-    permits: u8,
+    permits: u16,
     /// The permit that this key refers to.
-    permit: u8,
+    permit: u16,
     /// Whether the key is requested or held by a reader.
     is_shared: bool,
     /// Whether `text` is free of control characters and braces, which need special handling on Redis. Cached
@@ -100,7 +100,7 @@ impl Key {
         self.template
     }
 
-    /// Sets the maximum number of concurrent holders. The value is clamped to between 1 and 64, and the
+    /// Sets the maximum number of concurrent holders. The value is clamped to between 1 and 10,000, and the
     /// default is 1.
     #[must_use]
     pub fn with_permits(mut self, permits: usize) -> Self {
@@ -116,7 +116,7 @@ impl Key {
     /// Returns a copy of this key that refers to the given permit. Permits are numbered from 0.
     #[must_use]
     pub fn at_permit(&self, permit: usize) -> Self {
-        let permit = clamp_permits(permit.min(MAX_PERMITS - 1));
+        let permit = clamp_permits(permit.min(MAX_BUILT_IN_PERMITS - 1));
         let permits = self.permits.max(permit + 1);
         Self { permits, permit, ..self.clone() }
     }
@@ -198,9 +198,11 @@ impl Key {
     }
 }
 
-/// Converts a permit count or number to `u8`, capped at `MAX_PERMITS`.
-pub(crate) fn clamp_permits(permits: usize) -> u8 {
-    u8::try_from(permits.min(MAX_PERMITS)).unwrap_or(1)
+/// Converts a permit count or number to `u16`, capped at [`MAX_BUILT_IN_PERMITS`].
+#[expect(clippy::cast_possible_truncation, reason = "the assertion shows that the cap fits")]
+pub(crate) fn clamp_permits(permits: usize) -> u16 {
+    const { assert!(MAX_BUILT_IN_PERMITS <= u16::MAX as usize) };
+    permits.min(MAX_BUILT_IN_PERMITS) as u16
 }
 
 impl PartialEq for Key {
@@ -264,6 +266,16 @@ mod tests {
             let reason = Key::check_namespace(wrong).unwrap_err();
             assert!(reason.contains("remove the brace") && reason.contains("`{shop}`"), "{reason}");
         }
+    }
+
+    #[test]
+    fn a_key_keeps_large_permit_counts_and_numbers() {
+        let key = Key::new("lock", "k").unwrap();
+        for permits in [64, 255, 256, 257, MAX_BUILT_IN_PERMITS] {
+            assert_eq!(key.clone().with_permits(permits).permits(), permits);
+            assert_eq!(key.at_permit(permits - 1).permit(), permits - 1);
+        }
+        assert_eq!(key.with_permits(usize::MAX).permits(), MAX_BUILT_IN_PERMITS);
     }
 
     #[test]

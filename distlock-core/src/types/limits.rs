@@ -26,7 +26,11 @@ pub const MIN_TTL: Duration = Duration::from_millis(10);
 pub const MAX_TTL: Duration = Duration::from_secs(366 * 24 * 60 * 60);
 /// The maximum length of a key: 4,096 bytes of UTF-8, excluding the namespace.
 pub const MAX_KEY_BYTES: usize = 4096;
-/// The maximum number of [permits](crate::LockRequest::permits) of a semaphore: 64.
+/// The maximum number of [permits](crate::LockRequest::permits) of a semaphore on a built-in store: 10,000.
+pub const MAX_BUILT_IN_PERMITS: usize = 10_000;
+/// The maximum number of [permits](crate::LockRequest::permits) of a semaphore on a custom store: 64.
+///
+/// A custom store can declare a higher limit with [`Capabilities::max_permits`](crate::Capabilities::max_permits).
 pub const MAX_PERMITS: usize = 64;
 
 /// The maximum number of keys in one `lock_all` call.

@@ -91,7 +91,7 @@ pub(crate) struct Lease {
     /// How many local hand-overs in a row have led to this lease.
     local_hand_overs: u8,
     /// How many permits were still free at the grant, if the store reported it.
-    pub(crate) free_permits: Option<u8>,
+    pub(crate) free_permits: Option<u16>,
     /// The end of `at_least`, once the hold has ended before that time.
     pub(crate) kept_until: OnceLock<Instant>,
     /// When `max_hold` ends.

@@ -1,11 +1,11 @@
 //! What a store supports, and what the manager may assume about it.
 
 use super::Store;
-use crate::types::limits::GrantDelay;
+use crate::types::limits::{GrantDelay, MAX_BUILT_IN_PERMITS, MAX_PERMITS};
 
 /// The optional properties of a [`Store`], returned by [`Store::capabilities`].
 ///
-/// Every field is `false` by default, which is safe for every store.
+/// By default, every flag is `false` and `max_permits` is 64, which is safe for every store.
 ///
 /// # Examples
 /// ```
@@ -13,7 +13,7 @@ use crate::types::limits::GrantDelay;
 /// let mut capabilities = distlock::store::Capabilities::default();
 /// capabilities.permits = true;
 /// ```
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 #[expect(clippy::struct_excessive_bools, reason = "the properties are independent of each other")]
 pub struct Capabilities {
@@ -26,6 +26,12 @@ pub struct Capabilities {
     ///
     /// Without this, the manager rejects requests with more than one permit.
     pub permits: bool,
+    /// The largest semaphore that the store supports, if [`permits`](Self::permits) is set. The manager rejects
+    /// requests with more permits.
+    ///
+    /// The default is [`MAX_PERMITS`], and values above [`MAX_BUILT_IN_PERMITS`] count as that limit. If you raise
+    /// it, also implement [`Store::inspect_all`].
+    pub max_permits: usize,
     /// Whether the store supports read-write locks, where any number of owners hold a
     /// [shared](crate::Key::is_shared) key together.
     ///
@@ -62,6 +68,21 @@ pub struct Capabilities {
     pub(crate) grant_delay: Option<GrantDelay>,
 }
 
+impl Default for Capabilities {
+    fn default() -> Self {
+        Self {
+            permits: false,
+            max_permits: MAX_PERMITS,
+            shared: false,
+            any_runtime: false,
+            ordered: false,
+            reuse_owner: false,
+            clock_fences: false,
+            grant_delay: None,
+        }
+    }
+}
+
 impl Capabilities {
     /// Returns the capabilities of a store. Use this in a store that wraps another store.
     ///
@@ -75,5 +96,10 @@ impl Capabilities {
         capabilities.reuse_owner = !store.releases_failed_acquires();
         capabilities.clock_fences = store.draws_fences_at_its_clock();
         capabilities
+    }
+
+    /// Returns how many concurrent holders a key can have, apart from readers.
+    pub(crate) fn permit_limit(&self) -> usize {
+        if self.permits { self.max_permits.clamp(1, MAX_BUILT_IN_PERMITS) } else { 1 }
     }
 }

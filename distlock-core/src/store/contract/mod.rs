@@ -14,13 +14,14 @@ use std::{
     time::Duration,
 };
 
-use futures_util::TryFutureExt;
+use futures_util::{StreamExt, TryFutureExt, TryStreamExt, stream};
 
 use super::diagnosis::Diagnosis;
 use crate::types::{
     error::{StoreError, StoreErrorKind},
     holder::{Holder, HolderId},
     key::Key,
+    limits::MAX_PERMITS,
     token::{FencingToken, OwnerToken},
 };
 
@@ -80,7 +81,8 @@ pub type StoreFuture<T> = Pin<Box<dyn Future<Output = Result<T, StoreError>> + S
 ///
 /// - **Run-once work and idempotency keys:** [`mark_done`](Self::mark_done), [`done`](Self::done) and
 ///   [`forget`](Self::forget).
-/// - **Semaphores:** [`Capabilities::permits`].
+/// - **Semaphores:** [`Capabilities::permits`]. For more than 64 permits, also [`Capabilities::max_permits`] and
+///   [`inspect_all`](Self::inspect_all).
 /// - **Read-write locks:** [`Capabilities::shared`].
 /// - **Listing and force unlock:** [`list`](Self::list) and [`break_lock`](Self::break_lock).
 /// - **Use as a node of a [`QuorumStore`](crate::QuorumStore):**
@@ -244,6 +246,20 @@ pub trait Store: Send + Sync + 'static {
     /// If the key is free but has a completion record, returns a holder of kind
     /// [`Done`](crate::HolderKind::Done).
     fn inspect(&self, key: &Key) -> StoreFuture<Option<Holder>>;
+
+    /// Returns the holders of all of the key's permits, ordered by permit number. Each is what
+    /// [`inspect`](Self::inspect) returns for that permit.
+    ///
+    /// The default calls `inspect` for every permit that the store supports, 64 at a time. Override it if your
+    /// store supports large semaphores, and forward it if your store wraps another store.
+    fn inspect_all(&self, key: &Key) -> StoreFuture<Vec<Holder>> {
+        let mut capabilities = self.capabilities();
+        capabilities.permits = self.grants_permits();
+        let permits = 0..capabilities.permit_limit();
+        let requests: Vec<_> = permits.map(|permit| self.inspect(&key.at_permit(permit))).collect();
+        let replies = stream::iter(requests).buffered(MAX_PERMITS);
+        Box::pin(replies.try_filter_map(|holder| ready(Ok(holder))).try_collect())
+    }
 
     /// Lists the holders of all keys in `namespace` whose names start with `prefix`, in any order.
     ///

@@ -104,7 +104,7 @@ pub struct HandOver {
     /// store.
     pub(crate) local_hand_overs: u8,
     /// How many permits were still free at the grant, if the store reported it.
-    pub(crate) free_permits: Option<u8>,
+    pub(crate) free_permits: Option<u16>,
 }
 
 /// The terms of any grant: its permit, its fencing token and its lease. These are the fields of a [`HandOver`],

@@ -37,7 +37,7 @@ pub(super) struct RedisKey<'a> {
     is_plain: bool,
     aux: Option<AuxKey>,
     /// The permit's number for [`AuxKey::Permit`], and 0 otherwise.
-    permit: u8,
+    permit: u16,
 }
 
 /// The kinds of auxiliary keys. The discriminant is the letter in the key's name.
@@ -68,7 +68,7 @@ impl<'a> RedisKey<'a> {
         Self::permit(key, clamp_permits(key.permit()))
     }
 
-    fn permit(key: &'a Key, permit: u8) -> Self {
+    fn permit(key: &'a Key, permit: u16) -> Self {
         let aux = (permit > 0).then_some(AuxKey::Permit);
         Self { text: key.as_str(), is_plain: key.is_plain(), aux, permit }
     }
@@ -185,7 +185,7 @@ impl<'a> RedisKey<'a> {
             }
         }
         let Some(aux) = self.aux else { return };
-        let kind = [SEPARATOR, aux as u8, b'0' + self.permit];
+        let kind = [SEPARATOR, aux as u8, b'0' + self.permit.to_le_bytes()[0]];
         let kind = if self.permit > 0 { &kind[..] } else { &kind[..2] };
         write(kind);
         if self.is_plain || tag(self.text.as_bytes()).is_none() {

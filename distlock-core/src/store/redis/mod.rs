@@ -376,6 +376,7 @@ impl<C: Connector> Store for RedisStore<C> {
         let is_managed = matches!(self.inner.connections, Connections::Managed(_));
         Capabilities {
             permits: true,
+            max_permits: crate::MAX_PERMITS,
             shared: true,
             any_runtime: is_managed,
             ordered: is_managed,
