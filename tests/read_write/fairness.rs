@@ -67,14 +67,18 @@ async fn readers_that_waited_for_a_writer_hold_the_key_together(store: Fixture) 
 on_every_store!(a_refused_reader_keeps_its_position_between_two_writers);
 async fn a_refused_reader_keeps_its_position_between_two_writers(store: Fixture) {
     let ((one, two), three) = (store.two_managers().await, store.manager("three").await);
+    // The store calculates a waiter's arrival from its latest request, so that request's latency counts against
+    // the waiter. The order is only defined for arrivals that are further apart than that latency.
+    let between_arrivals = || sleep(Duration::from_secs(1));
     let writing = write(&one).await;
     let first_reader = wait_for(reader(&one));
     await_waiters(&one, 1).await;
+    between_arrivals().await;
     let first_writer = wait_for(writer(&two));
     await_waiters(&one, 2).await;
+    between_arrivals().await;
     let second_reader = wait_for(reader(&one));
-    // The store calculates this reader's arrival from a later request, so that request's latency counts against it.
-    sleep(Duration::from_secs(1)).await;
+    between_arrivals().await;
     let second_writer = wait_for(writer(&three));
     await_waiters(&one, 3).await;
     let _third_reader = wait_for(reader(&one));
