@@ -159,6 +159,7 @@ fn row(check: &Check) -> Row {
         CheckSubject::Failover => "failover",
         CheckSubject::Schema => "schema",
         CheckSubject::Publication => "publication",
+        CheckSubject::LargeSemaphores => "permits",
         _ => "other",
     };
     Row { name, state: check.state, finding: with_cli_names(&check.finding) }

@@ -56,6 +56,36 @@ async fn permits_are_kept_and_released_while_their_slot_moves() {
 }
 
 #[tokio::test]
+async fn a_large_semaphore_keeps_its_limit_while_its_slot_moves() {
+    let cluster = own().await;
+    let (locks, other) = (connect(&cluster).await, connect(&cluster).await);
+    let name = cluster.name_at("large-", 0).await;
+    let slot = cluster.slot_of(&format!("lock:{name}")).await;
+    let (from, to) = (cluster.first_owner_of(slot), (cluster.first_owner_of(slot) + 1) % 3);
+    let mut held = Vec::new();
+    for _ in 0..70 {
+        held.push(locks.lock(&name).permits(70).ttl(MINUTE * 10).acquire().await.unwrap());
+    }
+    held.sort_unstable_by_key(LockGuard::permit);
+    let waiter = tokio::spawn(other.lock(&name).permits(70).wait(MINUTE).acquire());
+    cluster.begin_move(slot, from, to).await;
+    held[69].renew().await.unwrap();
+    cluster.move_keys(slot, from, to).await;
+    held[69].renew().await.unwrap();
+    assert_eq!(other.inspect_all(&name).await.unwrap().len(), 70);
+    assert!(!waiter.is_finished());
+    held.remove(66).release().await.unwrap();
+    cluster.end_move(slot, to).await;
+    let guard = in_time(SOON, waiter).await.unwrap().unwrap();
+    assert_eq!(guard.permit(), 66);
+    let (mut listed, mut count) = (other.list(&name), 0);
+    while listed.next().await.transpose().unwrap().is_some() {
+        count += 1;
+    }
+    assert_eq!(count, 70);
+}
+
+#[tokio::test]
 async fn keys_of_different_primaries_are_taken_together_in_any_order() {
     let cluster = shared().await;
     let mut names = Vec::new();

@@ -36,7 +36,7 @@ const PIECES: &[&str] = &[
     "鍵",
 ];
 /// How many names a lock has on the server: its own, and those of its companions.
-const NAMES: usize = 9;
+const NAMES: usize = 11;
 /// The note of `k` in the namespace `lock`, which earlier versions have as well.
 const NOTE: &str = "lock:k\u{1f}qBKK@";
 /// The fencing counter of `k` in the namespace `lock`.

@@ -7,7 +7,8 @@
 use crate::{files, none};
 
 /// The commands that the scripts may use. Of DEL all arguments are keys, of the other ones the first.
-const WITH_KEYS: &str = " DEL GET HDEL HGET HMGET HSET PEXPIRE PTTL SET ZADD ZCARD ZRANGE ZRANK ZREM ZSCORE ";
+const WITH_KEYS: &str =
+    " DEL GET HDEL HGET HMGET HSET PEXPIRE PTTL SET ZADD ZCARD ZCOUNT ZRANGE ZRANK ZREM ZSCORE ";
 const WITHOUT_KEYS: &str = " PUBLISH PUBSUB TIME ";
 
 /// What is wrong with the uses of commands and keys in a line.

@@ -23,6 +23,7 @@ mod free_permits;
 mod hand_over;
 mod in_memory;
 mod lapsed_keys;
+mod large_semaphores;
 mod local_hand_over;
 mod order;
 mod outages;

@@ -129,8 +129,8 @@ async fn each_permit_of_a_process_that_died_is_free_after_its_ttl() {
     let (dies, lives) = (manager(proxy.url()).await, manager(server.url()).await);
     let mut held = Vec::new();
     for permit in 0..4 {
-        let locks = if permit == 2 { &lives } else { &dies };
-        held.push(permits(locks, 4).ttl(TTL).acquire().await.unwrap());
+        let (locks, ttl) = if permit == 2 { (&lives, TTL * 60) } else { (&dies, TTL) };
+        held.push(permits(locks, 4).ttl(ttl).acquire().await.unwrap());
     }
     proxy.let_requests_flow(false);
     let mut waiters = JoinSet::new();
@@ -151,9 +151,11 @@ async fn a_question_that_is_sent_again_takes_no_second_permit() {
     let proxy = Proxy::to(server.port()).await;
     let locks = manager(proxy.url()).await;
     for wait in [Duration::ZERO, SOON] {
-        let first = permits(&locks, 5).acquire().await.unwrap();
+        let first = permits(&locks, 4).acquire().await.unwrap();
+        // The store now knows that permit 0 is taken, so its next request finds another one in one round trip.
+        permits(&locks, 4).run(async {}).await.unwrap();
         proxy.let_replies_flow(false);
-        let second = tokio::spawn(permits(&locks, 5).wait(wait).acquire());
+        let second = tokio::spawn(permits(&locks, 4).wait(wait).acquire());
         eventually(SOON, || async { server.keys().await.len() == 2 }).await;
         proxy.cut();
         proxy.let_replies_flow(true);

@@ -128,7 +128,7 @@ const CHECKS: &str = "kind, version, role, commands, keys, fencing, waiters, evi
 const RIGHTS: &str = "SET, GET, PTTL, HELLO, EVAL, EVALSHA, PEXPIRE, DEL, TIME, ZADD, ZCARD, ZRANGE, ZREM, PUBSUB, \
                       PUBLISH, SUBSCRIBE";
 /// Locks on one server do not need these commands.
-const UNUSED_RIGHTS: &str = "CLIENT TRACKING, HDEL, HGET, HMGET, HSET, ZRANK, ZSCORE";
+const UNUSED_RIGHTS: &str = "CLIENT TRACKING, HDEL, HGET, HMGET, HSET, ZCOUNT, ZRANK, ZSCORE";
 
 fn keys(object: &Value) -> BTreeSet<&str> {
     object.as_object().expect("an object").keys().map(String::as_str).collect()

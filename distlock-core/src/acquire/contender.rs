@@ -296,7 +296,9 @@ impl<'a> Contender<'a> {
     /// # Cancel safety
     /// See [`Call::attempt`].
     async fn attempt(&mut self) -> AttemptResult {
-        let enqueue = Enqueue::new(self.state.waiting_since).contended(self.entry.queue_state().was_queued);
+        // Several contenders of a semaphore can have requests in flight, which the store must decide in order.
+        let is_contended = self.entry.queue_state().was_queued || self.call.key.permits() > 1;
+        let enqueue = Enqueue::new(self.state.waiting_since).contended(is_contended);
         let now = Moment::now();
         let result = self.call.attempt(&mut self.state.owner, Request::Enqueue(enqueue), &now).await;
         self.record_result(&result, now.at);

@@ -189,7 +189,8 @@ impl Call<'_> {
     async fn acquire_behind(&self, queue: &WaitQueue) -> Result<LockGuard, AttemptError> {
         // The store counts the permits of requests in flight, because those were sent before this one.
         let (mut promised, had_refused_contender) = (queue.turns.waiting(), queue.has_refused_contender());
-        let lease = self.acquire_now(Request::Plain).await?;
+        let key = self.key.clone().counting_free_permits(promised > 0 || had_refused_contender);
+        let lease = Call { key: &key, ..*self }.acquire_now(Request::Plain).await?;
         let (free_permits, guard) = (lease.free_permits, LockGuard::new(lease, self.keeper.clone()));
         if had_refused_contender {
             // A contender that was handed a permit meanwhile takes it now. One that polls still needs a free one.

@@ -28,7 +28,7 @@ pub struct ServerDiagnosis {
     /// The Redis commands that distlock uses, and whether this user may run them. Empty if the permissions
     /// are unknown.
     pub rights: Vec<Right>,
-    /// Commands that distlock no longer needs on this server. `distlock doctor --json` still reports them,
+    /// Commands that most programs do not need on this server. `distlock doctor --json` still reports them,
     /// because scripts depend on its keys.
     #[doc(hidden)]
     pub unused_rights: Vec<Right>,
@@ -98,6 +98,9 @@ pub enum CheckSubject {
     /// Whether a PostgreSQL publication includes distlock's tables, which its subscribers then need too. Only
     /// reported if there is such a publication.
     Publication,
+    /// Whether the commands for semaphores with more than 64 permits are allowed. Only checked on Redis. The check
+    /// passes either way, and its finding names any missing permission.
+    LargeSemaphores,
 }
 
 /// The outcome of a [`Check`], ordered from best to worst.

@@ -32,6 +32,9 @@ pub struct Key {
     permits: u16,
     /// The permit that this key refers to.
     permit: u16,
+    /// Whether the request needs the exact number of free permits.
+    #[cfg_attr(not(feature = "redis"), allow(dead_code))]
+    counts_free_permits: bool,
     /// Whether the key is requested or held by a reader.
     is_shared: bool,
     /// Whether `text` is free of control characters and braces, which need special handling on Redis. Cached
@@ -83,6 +86,7 @@ impl Key {
             template: NO_TEMPLATE,
             permits: 1,
             permit: 0,
+            counts_free_permits: false,
             is_shared: false,
             #[cfg(feature = "redis")]
             is_plain: !text.bytes().any(|byte| matches!(byte, ..b' ' | b'{' | b'}')),
@@ -125,6 +129,18 @@ impl Key {
     /// [`at_permit`](Self::at_permit).
     pub fn permit(&self) -> usize {
         self.permit.into()
+    }
+
+    /// Sets whether a grant must report the exact number of free permits, as of the request's first round trip.
+    /// Otherwise a store may estimate that number.
+    pub(crate) fn counting_free_permits(mut self, counts: bool) -> Self {
+        self.counts_free_permits = counts;
+        self
+    }
+
+    #[cfg(feature = "redis")]
+    pub(crate) fn counts_free_permits(&self) -> bool {
+        self.counts_free_permits
     }
 
     /// Sets whether the key stands for a [reader](crate::LockRequest::shared). The default is `false`.

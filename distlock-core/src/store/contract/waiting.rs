@@ -28,8 +28,8 @@ pub enum Hint {
 pub struct Enqueue {
     /// When the waiter started waiting. The waiter that has waited longest is served first.
     pub waiting_since: Instant,
-    /// Whether the key was just seen to be held, so that trying a plain acquire first would probably be
-    /// wasted.
+    /// Whether the key was just seen to be held, or other calls of this runtime want its permits. Trying a plain
+    /// acquire first would then probably be wasted.
     pub contended: bool,
 }
 

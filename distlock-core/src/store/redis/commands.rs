@@ -7,7 +7,7 @@ use redis::{Cmd, ToRedisArgs, Value, cmd};
 use super::{
     errors::nonsense,
     key_op::{KeyOp, Result, SendMode, has_written, is_refused, moving},
-    keys::RedisKey,
+    keys::{KEY_PERMITS, RedisKey},
     script::{DELETES, OWNED_WITH_WAITERS, OwnerArg, Script, millis},
 };
 use crate::{
@@ -171,6 +171,9 @@ impl KeyOp {
         if self.key.is_shared() {
             return Box::pin(self.renew_reader(owner, ttl)).await;
         }
+        if self.key.permit() >= KEY_PERMITS {
+            return Box::pin(self.renew_in_set(owner, ttl)).await;
+        }
         let record = done.map(|(lasts, result)| (encode_done_record(owner, &result), "PX", millis(lasts)));
         let keys = [self.lock(), RedisKey::broken_owners(&self.key), RedisKey::done(&self.key)];
         // Only Redlock nodes need the list of broken owners. The completion record is passed after that list.
@@ -215,6 +218,14 @@ impl KeyOp {
         owned(self.script(Script::Delete, &[self.lock()], OwnerArg(owner)).await)
     }
 
+    /// Ends the lease, but keeps the key or the permit locked for `rest`.
+    pub(super) async fn keep_taken(self, owner: OwnerToken, rest: Duration) -> Result<bool> {
+        if self.key.permits() > 1 {
+            self.store.seen.permits.forget(&owner);
+        }
+        self.release_without_queue(owner, Some(rest)).await
+    }
+
     /// Releases the lease without handing the key to a waiter.
     ///
     /// With `keep`, the key stays locked for that long, under a stand-in owner token that no caller has.
@@ -225,6 +236,13 @@ impl KeyOp {
     ) -> Result<bool> {
         if self.key.is_shared() {
             return Box::pin(self.release_reader_without_queue(owner)).await;
+        }
+        if self.key.permit() >= KEY_PERMITS {
+            let was_owner = Box::pin(self.leave_set(owner, keep)).await?;
+            if keep.is_some() {
+                Box::pin(self.wake_waiters()).await;
+            }
+            return Ok(was_owner);
         }
         let args = (OwnerArg(owner), keep.map(|keep| (OwnerArg(owner.placeholder()), millis(keep))));
         let reply = self.script(Script::Release, &[self.lock()], args).await;

@@ -11,10 +11,11 @@ use super::{
         probes::{self, Probe, ProbeResults},
     },
     key_op::Inner,
+    permit_set::SET_COMMANDS,
     subscriptions::MAX_HANG_UPS,
 };
 use crate::{
-    store::{CheckState, CheckSubject, Right, ServerDiagnosis},
+    store::{Check, CheckState, CheckSubject, Right, ServerDiagnosis},
     types::error::{Denial, StoreError, StoreErrorKind},
 };
 
@@ -42,12 +43,13 @@ impl Preflight {
         }
         if !self.server.is_quorum_node() {
             diagnosis.unused_rights = self.probe_unused_rights(store).await;
+            diagnosis.checks.extend(large_semaphores(&diagnosis.unused_rights));
         }
         diagnosis
     }
 
-    /// Probes the commands that only older distlock versions need on this kind of server. Unknown results are
-    /// omitted.
+    /// Probes the commands that only large semaphores or older distlock versions need on this kind of server.
+    /// Unknown results are omitted.
     async fn probe_unused_rights(&self, store: &Arc<Inner>) -> Vec<Right> {
         let right = |command, is_allowed| Right::new(command, CheckSubject::Waiters, is_allowed);
         let mut rights = Vec::new();
@@ -103,4 +105,19 @@ impl Preflight {
         }
         None
     }
+}
+
+/// Reports whether semaphores can have more than 64 permits. Returns `None` if that is unknown.
+///
+/// The check passes either way, because most programs have no such semaphore.
+fn large_semaphores(rights: &[Right]) -> Option<Check> {
+    let needed: Vec<_> = rights.iter().filter(|right| SET_COMMANDS.contains(&&*right.command)).collect();
+    let denied = needed.iter().filter(|right| !right.is_allowed).map(|right| right.command.clone());
+    let denied: Vec<_> = denied.collect();
+    let finding = if denied.is_empty() {
+        "the commands for semaphores with more than 64 permits are allowed".to_owned()
+    } else {
+        findings::forbids(&denied, "semaphores with more than 64 permits fail")
+    };
+    (!needed.is_empty()).then(|| Check::new(CheckSubject::LargeSemaphores, CheckState::Ok, finding))
 }

@@ -8,7 +8,7 @@ use redis::{Cmd, cmd};
 use super::{
     commands::{PTTL_NO_KEY, delete_if_equal, get_and_pttl, remaining},
     key_op::{Inner, KeyOp, Result, SendMode, is_refused},
-    keys::RedisKey,
+    keys::{Contents, KEY_PERMITS, RedisKey},
     queue_entry::{READER_PERMITS, permits_in_entry},
     script::{DELETES, Script, millis},
 };
@@ -59,6 +59,9 @@ impl KeyOp {
     /// Returns the key's holder. For a free key with a completion record, returns the owner that did the
     /// work.
     pub(super) async fn inspect(self) -> Result<Option<Holder>> {
+        if self.key.permit() >= KEY_PERMITS {
+            return self.holder_in_set().await;
+        }
         match self.holder().await? {
             None if self.reads_aux_keys() => completed_by(self.done().await),
             holder => Ok(holder),
@@ -156,12 +159,13 @@ impl KeyOp {
     ) -> Result<Option<(Vec<Holder>, Option<u64>)>> {
         let Some(cursor) = cursor else { return Ok(None) };
         let pattern = RedisKey::pattern(&self.key);
-        let scan = cmd("SCAN").arg((cursor, "MATCH", pattern, "COUNT", SCAN_COUNT, "TYPE", "string")).take();
+        let scan = cmd("SCAN").arg((cursor, "MATCH", pattern, "COUNT", SCAN_COUNT)).take();
         let (next, names): (u64, Vec<Vec<u8>>) = self.query(scan).await.map_err(scan_failed)?;
         let found = names.iter().filter_map(|name| RedisKey::parse(&namespace, name));
-        let found: Vec<_> = found.filter(|(_, is_done)| !is_done || records == Records::Read).collect();
+        let is_wanted = |contents| contents != Contents::CompletionRecord || records == Records::Read;
+        let found: Vec<_> = found.filter(|(_, contents)| is_wanted(*contents)).collect();
         let found = stream::iter(found)
-            .map(|(key, is_done)| self.listed(key, is_done))
+            .map(|(key, contents)| self.listed(key, contents))
             .buffered(MAX_CONCURRENT_READS);
         let found: Vec<_> = found.try_collect().boxed().await?;
         // Without a namespace, the scan also matches unrelated keys, so foreign values are skipped.
@@ -172,19 +176,22 @@ impl KeyOp {
         Ok(Some((holders.collect(), (next != 0).then_some(next))))
     }
 
-    async fn listed(&self, key: Key, is_done: bool) -> Result<Option<Holder>> {
+    async fn listed(&self, key: Key, contents: Contents) -> Result<Vec<Holder>> {
         let op = Self { key, ..self.clone() };
-        let holder = if is_done {
-            // Read only the owner. The result can be large, and is not listed.
-            let beginning = cmd("GETRANGE").arg((RedisKey::done(&op.key), 0, OwnerToken::MAX_BYTES)).take();
-            completed_by(op.read_done_record(beginning).await)
-        } else {
-            op.holder().await
+        let holders = match contents {
+            Contents::Holder => op.holder().await.map(Vec::from_iter),
+            Contents::PermitSet => async { op.holders_among(op.read_set().await?).await }.await,
+            Contents::CompletionRecord => {
+                // Read only the owner. The result can be large, and is not listed.
+                let beginning =
+                    cmd("GETRANGE").arg((RedisKey::done(&op.key), 0, OwnerToken::MAX_BYTES)).take();
+                completed_by(op.read_done_record(beginning).await).map(Vec::from_iter)
+            }
         };
-        match holder {
-            // The key has changed its type since SCAN returned it.
-            Err(error) if error.kind() == StoreErrorKind::WrongType => Ok(None),
-            holder => holder,
+        match holders {
+            // The name matches, but the key is not a lock.
+            Err(error) if error.kind() == StoreErrorKind::WrongType => Ok(Vec::new()),
+            holders => holders,
         }
     }
 
@@ -199,8 +206,10 @@ impl KeyOp {
             if broken != MAY_HAVE_WAITERS {
                 return Ok(broken == 1);
             }
+        } else if self.release_permit(&id, &[]).await? {
+            return Ok(true);
         }
-        Ok(self.run_queue((id, "")).await?.is_some())
+        Ok(self.release_by_queue((id, "")).await?.is_some())
     }
 }
 

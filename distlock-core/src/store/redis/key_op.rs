@@ -17,6 +17,7 @@ use super::{
     connect::{single::Connections, wire::Connection},
     errors::{Denial, breaks_connection, classify, explain_denial},
     keys::RedisKey,
+    permit_hints::PermitHints,
     script::{OWNED_WITH_WAITERS, Script, millis},
     settings::{RedisSettings, Role},
 };
@@ -61,6 +62,7 @@ pub(super) struct Seen {
     /// Whether these events have been logged: a rejected wait queue, and another library that uses a key.
     pub(super) is_refusal_reported: AtomicBool,
     pub(super) is_foreign_holder_reported: AtomicBool,
+    pub(super) permits: PermitHints,
 }
 
 /// How an operation's commands are sent.

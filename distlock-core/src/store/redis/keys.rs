@@ -6,8 +6,9 @@
 //! consists of R, a single U+001F, and a letter for its kind. Unless R has a non-empty hash tag, a slot
 //! suffix of four letters from `@` to `O` follows.
 //!
-//! A semaphore has one lock key per permit. Permit 0 uses R. The others are auxiliary keys whose kind letter
-//! is followed by the permit's number, encoded as one character from `1` to `o`.
+//! A semaphore has one lock key for each of its first 64 permits. Permit 0 uses R. The others are auxiliary keys
+//! whose kind letter is followed by the permit's number, encoded as one character from `1` to `o`. All higher
+//! permits share one auxiliary key, the *permit set*.
 //!
 //! This scheme has three properties:
 //! - Names never collide. A run of separators in R has an even length, and the run before a kind letter has
@@ -22,7 +23,10 @@ use std::io::Write;
 
 use redis::{RedisWrite, ToRedisArgs};
 
-use crate::types::key::{Key, clamp_permits};
+use crate::types::key::Key;
+
+/// How many permits of a semaphore have a separate key.
+pub(super) const KEY_PERMITS: usize = 64;
 
 const SEPARATOR: u8 = 0x1f;
 /// The escaped form of a separator inside a lock key.
@@ -37,7 +41,7 @@ pub(super) struct RedisKey<'a> {
     is_plain: bool,
     aux: Option<AuxKey>,
     /// The permit's number for [`AuxKey::Permit`], and 0 otherwise.
-    permit: u16,
+    permit: u8,
 }
 
 /// The kinds of auxiliary keys. The discriminant is the letter in the key's name.
@@ -60,16 +64,36 @@ enum AuxKey {
     Permit = b'p',
     /// The readers: a sorted set of owners, ordered by the ends of their leases.
     Readers = b's',
+    /// The permits from 64 upwards: a sorted set that `permit_set.lua` documents.
+    PermitSet = b'l',
+    /// Exists for a moment after a request has found the keys of permits 0 to 63 taken.
+    FullMarker = b'u',
+}
+
+/// What a listed Redis key contains.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Contents {
+    /// The holder of a lock or of one permit.
+    Holder,
+    /// The holders of the permits from 64 upwards.
+    PermitSet,
+    CompletionRecord,
 }
 
 impl<'a> RedisKey<'a> {
     /// Returns the lock key, whose value is the holder. For a semaphore, this is the key of `key.permit()`.
     pub(super) fn lock(key: &'a Key) -> Self {
-        Self::permit(key, clamp_permits(key.permit()))
+        Self::permit(key, key.permit())
     }
 
-    fn permit(key: &'a Key, permit: u16) -> Self {
-        let aux = (permit > 0).then_some(AuxKey::Permit);
+    /// Returns the key that stores a permit.
+    #[expect(clippy::cast_possible_truncation, reason = "the number is below 64")]
+    pub(super) fn permit(key: &'a Key, permit: usize) -> Self {
+        let (aux, permit) = match permit {
+            0 => (None, 0),
+            1..KEY_PERMITS => (Some(AuxKey::Permit), permit as u8),
+            _ => (Some(AuxKey::PermitSet), 0),
+        };
         Self { text: key.as_str(), is_plain: key.is_plain(), aux, permit }
     }
 
@@ -102,25 +126,54 @@ impl<'a> RedisKey<'a> {
         Self::aux(key, AuxKey::Readers)
     }
 
+    pub(super) fn poll_marker(key: &'a Key) -> Self {
+        Self::aux(key, AuxKey::PollMarker)
+    }
+
+    pub(super) fn permit_set(key: &'a Key) -> Self {
+        Self::aux(key, AuxKey::PermitSet)
+    }
+
+    /// Returns the `KEYS` of the short form of `permit_set.lua`, in order.
+    pub(super) fn permit_set_keys(key: &'a Key) -> [Self; 4] {
+        [Self::permit_set(key), Self::waiters(key), Self::aux(key, AuxKey::FullMarker), Self::permit(key, 0)]
+    }
+
+    /// Returns the `KEYS` of `release_permit.lua`, in order.
+    pub(super) fn release_permit_keys(key: &'a Key) -> [Self; 6] {
+        use AuxKey::{FencingCounter, FullMarker, LegacyQueue, PollMarker, Waiters};
+        let aux = |kind| Self::aux(key, kind);
+        [
+            Self::lock(key),
+            aux(PollMarker),
+            aux(Waiters),
+            aux(FencingCounter),
+            aux(LegacyQueue),
+            aux(FullMarker),
+        ]
+    }
+
     /// Returns the `KEYS` of `queue.lua`, in order.
     pub(super) fn queue_keys(key: &'a Key) -> Vec<Self> {
         use AuxKey::{FencingCounter, LegacyQueue, PollMarker, Waiters};
-        let mut locks = (0..clamp_permits(key.permits())).map(|permit| Self::permit(key, permit));
+        let mut locks = (0..key.permits().min(KEY_PERMITS)).map(|permit| Self::permit(key, permit));
         let aux_keys = [PollMarker, Waiters, FencingCounter, LegacyQueue].map(|kind| Self::aux(key, kind));
         let first_lock = locks.next();
         first_lock.into_iter().chain(aux_keys).chain(locks).collect()
     }
 
-    /// Parses a Redis key name into the lock's key and whether the name is that of a completion record.
+    /// Parses a Redis key name into the lock's key and what the Redis key contains.
     ///
     /// Returns `None` for a name outside `namespace`, and for auxiliary keys other than permits and
     /// completion records.
-    pub(super) fn parse(namespace: &str, name: &[u8]) -> Option<(Key, bool)> {
+    pub(super) fn parse(namespace: &str, name: &[u8]) -> Option<(Key, Contents)> {
         let (lock, kind) = Self::split(std::str::from_utf8(name).ok()?);
-        let is_done = kind.first() == Some(&(AuxKey::Done as u8));
         let key = Key::from_store_key(namespace, &lock.replace(DOUBLED, "\u{1f}"))?;
-        let permit = if is_done { 0 } else { Self::permit_of(kind)? };
-        Some((key.at_permit(permit), is_done))
+        Some(match kind.first() {
+            Some(&letter) if letter == AuxKey::Done as u8 => (key, Contents::CompletionRecord),
+            Some(&letter) if letter == AuxKey::PermitSet as u8 => (key, Contents::PermitSet),
+            _ => (key.at_permit(Self::permit_of(kind)?), Contents::Holder),
+        })
     }
 
     /// Splits a name into R and the part after the single separator, which is empty for R itself.
@@ -158,10 +211,10 @@ impl<'a> RedisKey<'a> {
         Self::permit_of(Self::split(name).1).unwrap_or(0)
     }
 
-    /// Parses the lock key name in a hand-over message.
+    /// Parses the key name in a hand-over message, without the permit.
     pub(super) fn parse_lock(name: &str) -> Key {
         let (lock, _) = Self::split(name);
-        Key::stored("", &lock.replace(DOUBLED, "\u{1f}")).at_permit(Self::permit_in(name))
+        Key::stored("", &lock.replace(DOUBLED, "\u{1f}"))
     }
 
     /// Returns the name as it is stored on the server.
@@ -185,7 +238,7 @@ impl<'a> RedisKey<'a> {
             }
         }
         let Some(aux) = self.aux else { return };
-        let kind = [SEPARATOR, aux as u8, b'0' + self.permit.to_le_bytes()[0]];
+        let kind = [SEPARATOR, aux as u8, b'0' + self.permit];
         let kind = if self.permit > 0 { &kind[..] } else { &kind[..2] };
         write(kind);
         if self.is_plain || tag(self.text.as_bytes()).is_none() {
@@ -289,11 +342,12 @@ fn checksum(mut crc: u16, bytes: &[u8]) -> u16 {
 
 /// Returns the Redis names of a lock key and its auxiliary keys, for tests.
 #[must_use]
-pub fn names_on_server(key: &Key) -> [Vec<u8>; 9] {
+pub fn names_on_server(key: &Key) -> [Vec<u8>; 11] {
     let queue = RedisKey::queue_keys(key);
     let (broken, done) = (RedisKey::broken_owners(key), RedisKey::done(key));
     let [one, last] = [1, 63].map(|permit| RedisKey::permit(key, permit));
-    [RedisKey::lock(key), queue[1], queue[2], queue[3], queue[4], broken, done, one, last]
+    let [set, _, full_marker, _] = RedisKey::permit_set_keys(key);
+    [RedisKey::lock(key), queue[1], queue[2], queue[3], queue[4], broken, done, one, last, set, full_marker]
         .map(RedisKey::to_vec)
 }
 
@@ -302,7 +356,7 @@ mod tests {
     use super::*;
 
     fn poll_marker(key: &Key) -> RedisKey<'_> {
-        RedisKey::queue_keys(key)[1]
+        RedisKey::poll_marker(key)
     }
 
     fn text(name: RedisKey<'_>) -> String {
@@ -333,6 +387,7 @@ mod tests {
         assert_eq!(text(RedisKey::fencing_counter(&key)), "lock:order:42\u{1f}fBNNM");
         let tagged = Key::new("lock", "{shop}:42").unwrap();
         assert_eq!(text(poll_marker(&tagged)), "lock:{shop}:42\u{1f}q");
+        assert_eq!(text(RedisKey::permit(&tagged, 64)), "lock:{shop}:42\u{1f}l");
     }
     #[test]
     fn a_name_is_brought_into_any_slot() {
@@ -359,14 +414,17 @@ mod tests {
             let names: Vec<_> = (0..64).map(|permit| RedisKey::permit(&key, permit).to_vec()).collect();
             assert_eq!(names[0], RedisKey::lock(&key).to_vec());
             for (permit, name) in names.iter().enumerate() {
-                let (found, is_done) = RedisKey::parse("lock", name).unwrap();
-                assert!(!is_done);
+                let (found, contents) = RedisKey::parse("lock", name).unwrap();
+                assert_eq!(contents, Contents::Holder);
                 assert_eq!((found.name(), found.permit()), (key.name(), permit));
                 assert_eq!(RedisKey::lock(&found).to_vec(), *name);
                 assert!(RedisKey::parse_lock(std::str::from_utf8(name).unwrap()) == key);
             }
             assert!(RedisKey::parse("lock", &poll_marker(&key).to_vec()).is_none());
-            assert!(RedisKey::parse("lock", &RedisKey::done(&key).to_vec()) == Some((key, true)));
+            let set = RedisKey::permit(&key, 64).to_vec();
+            assert!(RedisKey::parse("lock", &set) == Some((key.clone(), Contents::PermitSet)));
+            let record = RedisKey::done(&key).to_vec();
+            assert!(RedisKey::parse("lock", &record) == Some((key, Contents::CompletionRecord)));
         }
     }
 

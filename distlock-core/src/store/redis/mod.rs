@@ -7,6 +7,8 @@
 //!   [`commands`] has the lease commands that do not use the queue, and [`holders`] inspects, lists and
 //!   force-unlocks keys. [`once`] combines the steps of a call with `once`, and [`readers`] has the
 //!   operations of a call with `shared`.
+//! - [`permits`] has the cheap paths of a semaphore, for which [`permit_hints`] picks the permits to try.
+//!   [`permit_set`] has the permits from 64 upwards.
 //! - [`diagnose`] checks the server on demand.
 //! - [`key_op`] sends the commands of one such operation. [`connect`] opens the connections, and [`trust`]
 //!   tracks whether their replies can be used.
@@ -20,6 +22,10 @@
 
 use std::{future::pending, marker::PhantomData, sync::Arc, time::Duration};
 
+use futures_util::{
+    TryFutureExt,
+    future::{try_join, try_join_all},
+};
 use redis::aio::ConnectionLike;
 
 use self::settings::{RedisSettings, Role};
@@ -33,6 +39,7 @@ use crate::{
         error::{LockError, StoreError, StoreErrorKind},
         holder::{Holder, HolderId},
         key::Key,
+        limits::MAX_BUILT_IN_PERMITS,
         token::{FencingToken, OwnerToken},
     },
 };
@@ -168,11 +175,18 @@ macro_rules! key_operations {
 
         fn keep_taken(&self, key: &Key, &owner: &OwnerToken, rest: Duration) -> StoreFuture<bool> {
             self.waiters().begin_release(&owner);
-            self.run(key, move |op| op.release_without_queue(owner, Some(rest)))
+            self.run(key, move |op| op.keep_taken(owner, rest))
         }
 
         fn inspect(&self, key: &Key) -> StoreFuture<Option<Holder>> {
             self.run(key, KeyOp::inspect)
+        }
+
+        fn inspect_all(&self, key: &Key) -> StoreFuture<Vec<Holder>> {
+            // Each key is a separate operation, because during a slot migration they can be on different nodes.
+            let keys = (0..KEY_PERMITS).map(|permit| self.inspect(&key.at_permit(permit)));
+            let both = try_join(try_join_all(keys), self.run(key, KeyOp::inspect_set));
+            Box::pin(both.map_ok(|(keys, set)| keys.into_iter().flatten().chain(set).collect()))
         }
 
         fn break_lock(&self, key: &Key, holder: HolderId) -> StoreFuture<bool> {
@@ -195,6 +209,9 @@ mod holders;
 mod key_op;
 mod keys;
 mod once;
+mod permit_hints;
+mod permit_set;
+mod permits;
 mod queue;
 mod queue_entry;
 mod readers;
@@ -220,6 +237,7 @@ use connect::{
 pub(crate) use credentials::Credentials;
 use holders::Records;
 use key_op::{Inner, KeyOp, Seen, SendMode};
+use keys::KEY_PERMITS;
 pub use keys::names_on_server;
 use queue::ReleaseMode;
 #[cfg(feature = "tls")]
@@ -376,7 +394,7 @@ impl<C: Connector> Store for RedisStore<C> {
         let is_managed = matches!(self.inner.connections, Connections::Managed(_));
         Capabilities {
             permits: true,
-            max_permits: crate::MAX_PERMITS,
+            max_permits: MAX_BUILT_IN_PERMITS,
             shared: true,
             any_runtime: is_managed,
             ordered: is_managed,

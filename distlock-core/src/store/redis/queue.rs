@@ -18,7 +18,9 @@ use super::{
     commands::{AcquireArgs, with_token, wrong_type_as_not_owned},
     errors::{Denial, nonsense},
     key_op::{Inner, KeyOp, Result, SEEN_TTL},
-    keys::RedisKey,
+    keys::{KEY_PERMITS, RedisKey},
+    permit_hints::OwnerStage,
+    permit_set::is_set_command_denied,
     queue_entry::READER_PERMITS,
     script::{OwnerArg, Script, millis},
     waiters::Waiters,
@@ -132,6 +134,7 @@ impl KeyOp {
     pub(super) async fn acquire(self, args: AcquireArgs, waits: Option<Enqueue>) -> Result<Acquired> {
         self.may_grant()?;
         let reply = match waits {
+            _ if self.key.permits() > 1 => pinned(|| self.acquire_permit(args, waits)).await?,
             None => self.take_any(args, Vec::new()).await?,
             // Try the plain command first, so that the wait queue adds no cost for a free key.
             Some(enqueue) => {
@@ -151,6 +154,30 @@ impl KeyOp {
         if self.store.settings.replicas == 0 { Ok(reply) } else { Box::pin(self.confirm(args, reply)).await }
     }
 
+    /// Acquires a permit of a semaphore, by a guess if possible and through the queue script otherwise.
+    async fn acquire_permit(&self, args: AcquireArgs, waits: Option<Enqueue>) -> Result<Acquired> {
+        let (hints, owner) = (&self.store.seen.permits, &args.owner);
+        let is_first = hints.before_request(*owner, args.ttl) && !self.waiters().is_waiting(owner);
+        // A guess that misses takes a second round trip, and one that hits does not count the free permits. Either
+        // could let this call and the other waiters of its runtime overtake each other.
+        let is_alone = !self.key.counts_free_permits() && !waits.is_some_and(|enqueue| enqueue.contended);
+        let mut reply = None;
+        if is_first && is_alone && !self.has_permit_set() && self.has_queue() {
+            reply = self.unless_queue_denied(self.guess_permit(args).await).transpose()?.flatten();
+        }
+        let reply = match (reply, waits) {
+            (Some(granted), _) => granted,
+            (None, Some(enqueue)) => self.acquire_as_waiter(args, enqueue.waiting_since).await?,
+            (None, None) => self.take_any(args, Vec::new()).await?,
+        };
+        match reply {
+            Acquired::Granted { permit, .. } => hints.on_granted(&self.key, owner, permit),
+            _ if is_first && !self.waiters().is_waiting(owner) => _ = hints.forget(owner),
+            _ => {}
+        }
+        Ok(reply)
+    }
+
     /// Returns whether a plain command is worth trying before the queue script.
     fn may_be_uncontended(&self) -> bool {
         self.key.is_exclusive() && !self.was_held()
@@ -164,7 +191,8 @@ impl KeyOp {
         if self.key.is_exclusive() {
             return self.take(args).await;
         }
-        Ok(pinned(|| self.request(self.entry(args, Duration::ZERO, NO_CHANNEL), old_entries)).await?.1)
+        let entry = self.entry(args, Duration::ZERO, NO_CHANNEL);
+        Ok(pinned(|| self.request(&args.owner, &entry, old_entries)).await?.1)
     }
 
     /// Renews a grant, because the lease may have started before the request that reported it was sent.
@@ -229,9 +257,11 @@ impl KeyOp {
         // Register the request first, because a notification can arrive as soon as it is sent.
         let old_entries = self.waiters().before_request(owner, args.ttl, Some(entry.clone()), &channel.name);
         // Both share one round trip, and the server processes the subscription first.
-        let (subscribed, reply) =
-            join(channel.subscribe(&mut &*self.connection, self.lock()), self.request(&entry, old_entries))
-                .await;
+        let (subscribed, reply) = join(
+            channel.subscribe(&mut &*self.connection, self.lock()),
+            self.request(owner, &entry, old_entries),
+        )
+        .await;
         let (status, reply) = reply?;
         match status {
             QueueStatus::Granted => {
@@ -270,15 +300,18 @@ impl KeyOp {
             ReleaseMode::HandOverTo(next) if self.store.may_nominate(&self.key) => Some(next),
             _ => None,
         };
+        let known_permit = self.known_permit(&owner);
         // A hand-over is a grant, so the queue is not used during a grant delay.
         if self.has_queue() && self.may_grant().is_ok() {
             let is_uncontended = entries.is_none() && next.is_none() && self.may_be_uncontended();
-            let released = if !is_uncontended {
+            let released = if let Some(permit) = known_permit {
+                pinned(|| self.hand_over_permit(owner, permit, entries)).await
+            } else if !is_uncontended {
                 pinned(|| self.hand_over(owner, entries, next)).await
             } else if is_awaited {
                 self.delete_or_hand_over(owner).await
             } else {
-                let released = pinned(|| self.run_queue((OwnerArg(owner), UNLESS_MARKED))).await;
+                let released = pinned(|| self.release_by_queue((OwnerArg(owner), UNLESS_MARKED))).await;
                 released.map(|reply| reply.is_some()).or_else(wrong_type_as_not_owned)
             };
             if let Some(released) = self.unless_queue_denied(released) {
@@ -288,6 +321,37 @@ impl KeyOp {
             self.waiters().wake_owner(&next.owner);
         }
         pinned(|| self.release_any(owner)).await
+    }
+
+    /// Returns the permit that a releasing owner is expected to hold. Returns `None` if the key is not a semaphore's,
+    /// or if the owner may hold any permit or none.
+    fn known_permit(&self, owner: &OwnerToken) -> Option<usize> {
+        if self.key.permits() == 1 {
+            return None;
+        }
+        match (self.key.permit(), self.store.seen.permits.forget(owner)) {
+            // The key also has the number 0 if its caller does not know the permit.
+            (0, Some(OwnerStage::Holds(permit))) => Some(permit),
+            (0, Some(OwnerStage::FirstRequest | OwnerStage::Unknown)) => None,
+            (permit, _) => Some(permit),
+        }
+    }
+
+    /// Releases one permit. Reads the others in a second round trip if the owner does not hold that permit.
+    async fn hand_over_permit(
+        &self,
+        owner: OwnerToken,
+        permit: usize,
+        entries: Option<Vec<String>>,
+    ) -> Result<bool> {
+        let op = Self { key: self.key.at_permit(permit), ..self.clone() };
+        let released = op.release_permit(OwnerArg(owner), entries.as_deref().unwrap_or_default()).await;
+        if !released.or_else(wrong_type_as_not_owned)? {
+            return self.hand_over(owner, entries, None).await;
+        }
+        self.store.seen.permits.on_released(&op.key);
+        self.waiters().on_release_confirmed(&owner);
+        Ok(true)
     }
 
     /// Deletes the lock if it has no waiters. Otherwise hands it over in a second round trip.
@@ -302,7 +366,8 @@ impl KeyOp {
     /// Releases the owner's lease without using the queue. Tries every permit, because the owner's permit is
     /// unknown after an acquire that got no reply.
     async fn release_any(&self, owner: OwnerToken) -> Result<bool> {
-        let (likely, permits) = (self.key.permit(), self.key.permits());
+        // One request covers all permits in the set.
+        let (likely, permits) = (self.key.permit().min(KEY_PERMITS), self.key.permits().min(KEY_PERMITS + 1));
         for permit in (likely..permits).chain(0..likely) {
             if (Self { key: self.key.at_permit(permit), ..self.clone() })
                 .release_without_queue(owner, None)
@@ -322,7 +387,7 @@ impl KeyOp {
     ) -> Result<bool> {
         let nominee = next.and_then(|next| self.nominate(&next));
         let nominee_entry = nominee.as_ref().map_or("", |nominee| &nominee.entry);
-        let ended = self.run_queue((OwnerArg(owner), nominee_entry, entries)).await;
+        let ended = self.release_by_queue((OwnerArg(owner), nominee_entry, entries)).await;
         if let Some(Nominee { owner: next, entry, sent, channel }) = &nominee {
             match &ended {
                 Ok(Some((QueueStatus::Granted, granted))) => {
@@ -383,26 +448,55 @@ impl KeyOp {
     /// Sends an acquire request with this entry, which replaces the owner's `old_entries` in the queue.
     async fn request(
         &self,
-        entry: impl ToRedisArgs,
+        owner: &OwnerToken,
+        entry: &str,
         old_entries: Vec<String>,
     ) -> Result<(QueueStatus, Acquired)> {
-        self.run_queue(("", entry, old_entries)).await?.ok_or_else(|| nonsense(UNEXPECTED_REPLY))
+        if self.has_permit_set()
+            && old_entries.is_empty()
+            && !self.key.counts_free_permits()
+            && self.store.seen.permits.is_in_first_request(owner)
+            && let Some(reply) = pinned(|| self.request_from_set(entry)).await?
+            && let Some((status, reply)) = self.parse_queue_reply(&reply)?
+            // A refusal relies on the full marker, which a release without the queue does not delete.
+            && (matches!(status, QueueStatus::Granted) || self.has_queue())
+        {
+            return Ok((status, reply));
+        }
+        self.run_queue(true, ("", entry, old_entries)).await?.ok_or_else(|| nonsense(UNEXPECTED_REPLY))
     }
 
-    /// Runs the queue script. Returns `None` if there was nothing to release.
-    pub(super) async fn run_queue(&self, args: impl ToRedisArgs) -> Result<Option<(QueueStatus, Acquired)>> {
+    /// Runs the queue script for a release. Returns `None` if there was nothing to release.
+    pub(super) fn release_by_queue(
+        &self,
+        args: impl ToRedisArgs,
+    ) -> impl Future<Output = Result<Option<(QueueStatus, Acquired)>>> {
+        self.run_queue(false, args)
+    }
+
+    async fn run_queue(
+        &self,
+        is_request: bool,
+        args: impl ToRedisArgs,
+    ) -> Result<Option<(QueueStatus, Acquired)>> {
         let reply: Value = if self.key.is_shared() {
             self.run_queue_as_reader(args).await?
+        } else if self.has_permit_set() {
+            self.run_queue_with_set(is_request, args).await?
         } else {
             self.script(Script::Queue, &RedisKey::queue_keys(&self.key), args).await?
         };
+        self.parse_queue_reply(&reply)
+    }
+
+    fn parse_queue_reply(&self, reply: &Value) -> Result<Option<(QueueStatus, Acquired)>> {
         let status = |code| match code {
             WAITS => QueueStatus::Queued,
             POLLS => QueueStatus::Polling,
             _ => QueueStatus::Requeued,
         };
         let is_semaphore = self.key.permits() > 1;
-        let fields = reply.as_sequence().unwrap_or(std::slice::from_ref(&reply));
+        let fields = reply.as_sequence().unwrap_or(std::slice::from_ref(reply));
         let outcome = match fields {
             [Value::Int(NOT_OWNER)] => return Ok(None),
             [Value::Int(OK)] => (QueueStatus::Granted, Acquired::granted(None)),
@@ -448,6 +542,9 @@ impl KeyOp {
             Err(error) if error.kind() == StoreErrorKind::Refused => error,
             reply => return Some(reply),
         };
+        if is_set_command_denied(&error) {
+            return Some(Err(error));
+        }
         if error.denial() == Some(Denial::Key) {
             self.store.record_queue_denied(Some(&self.key));
         } else {

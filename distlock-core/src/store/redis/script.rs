@@ -28,13 +28,17 @@ pub(super) enum Script {
     AcquireUnlessDone,
     Complete,
     Readers,
+    GuessPermit,
+    ReleasePermit,
+    PermitSet,
 }
 
 /// The source and SHA-1 of each script, indexed by [`Script`]. Comment lines are stripped.
-static SCRIPTS: LazyLock<[(String, String); 13]> = LazyLock::new(|| {
+static SCRIPTS: LazyLock<[(String, String); 16]> = LazyLock::new(|| {
     let (next_fence, owner) = (include_str!("lua/next_fence.lua"), include_str!("lua/owner.lua"));
     let not_owner = include_str!("lua/not_owner.lua");
     let (pass_on, queue) = (include_str!("lua/pass_on.lua"), include_str!("lua/queue.lua"));
+    let queue_function = [next_fence, "local function queue(KEYS, ARGV)\n", pass_on, queue, "end\n"].concat();
     let sources: [&[&str]; _] = [
         &[pass_on, next_fence, queue],
         &[include_str!("lua/delete.lua")],
@@ -56,6 +60,9 @@ static SCRIPTS: LazyLock<[(String, String); 13]> = LazyLock::new(|| {
             "end\n",
             include_str!("lua/readers.lua"),
         ],
+        &[include_str!("lua/guess_permit.lua")],
+        &[include_str!("lua/release_permit.lua"), pass_on, next_fence, queue],
+        &[&queue_function, include_str!("lua/permit_set.lua")],
     ];
     sources.map(|parts| {
         let is_code = |line: &&str| !line.trim_start().starts_with("--");

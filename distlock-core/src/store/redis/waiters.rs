@@ -385,10 +385,14 @@ impl Waiters {
         if let Some(owner) = text.strip_prefix("wake ").and_then(OwnerToken::parse) {
             return self.wake_owner(&owner);
         }
-        let Some((fence, owner, key)) = parse_hand_over(text) else { return };
-        let granted =
-            Acquired::Granted { fence, permit: RedisKey::permit_in(key), free_permits: None, grant: None };
-        self.on_hand_over(channel, || RedisKey::parse_lock(key), &owner, &granted, None);
+        let Some((number, owner, key)) = parse_hand_over(text) else { return };
+        // The name of the permit set has no number, so its messages have one in place of a fencing token.
+        let (fence, permit) = match number.strip_prefix('#').and_then(|permit| permit.parse().ok()) {
+            Some(permit) => (None, permit),
+            None => (number.parse().ok().map(FencingToken::new), RedisKey::permit_in(key)),
+        };
+        let granted = Acquired::Granted { fence, permit, free_permits: None, grant: None };
+        self.on_hand_over(channel, || RedisKey::parse_lock(key).at_permit(permit), &owner, &granted, None);
     }
 
     /// Wakes the owners that listen on `channel`, or all owners for `None`, so that they send new requests.
@@ -448,16 +452,12 @@ impl Waiters {
     }
 }
 
-/// Parses a hand-over message from `queue.lua`: the fencing token, the owner and the lock key name.
-fn parse_hand_over(text: &str) -> Option<(Option<FencingToken>, OwnerToken, &str)> {
-    let (fence, rest) = text.split_once(' ')?;
+/// Splits a hand-over message into its first word, the owner and the key's name.
+fn parse_hand_over(text: &str) -> Option<(&str, OwnerToken, &str)> {
+    let (number, rest) = text.split_once(' ')?;
     // An owner is two words: the token and the label.
     let (space_at, _) = rest.match_indices(' ').nth(1)?;
-    Some((
-        fence.parse().ok().map(FencingToken::new),
-        OwnerToken::parse(&rest[..space_at])?,
-        &rest[space_at + 1..],
-    ))
+    Some((number, OwnerToken::parse(&rest[..space_at])?, &rest[space_at + 1..]))
 }
 
 #[cfg(test)]

@@ -297,7 +297,7 @@ fn missing(results: &ProbeResults, purpose: CheckSubject, consequence: &str) -> 
 }
 
 /// Formats a message with the denied commands, the consequence, and the ACL rules that allow them.
-fn forbids(commands: &[String], consequence: &str) -> String {
+pub(in super::super) fn forbids(commands: &[String], consequence: &str) -> String {
     let rules: Vec<_> =
         commands.iter().map(|name| format!("+{}", name.to_lowercase().replace(' ', "|"))).collect();
     let names = commands.join(" and ");

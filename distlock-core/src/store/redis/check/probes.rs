@@ -363,9 +363,11 @@ mod tests {
             others.flat_map(|path| commands_of(&fs::read_to_string(path).unwrap())).collect();
         // HSET is only used alongside older distlock versions, whose ACLs already allow it.
         used.remove("HSET");
-        // The client sends ZCARD itself to read the length of a wait queue, including for a call that finds
-        // the key busy.
-        used.insert("ZCARD".to_owned());
+        // Only a diagnosis probes the commands of large semaphores, so that other programs leave no denials in
+        // the server's ACL log.
+        for command in crate::store::redis::permit_set::SET_COMMANDS {
+            assert!(used.remove(command) && commands_of(CHECK_UNUSED_LUA).contains(command));
+        }
         assert_eq!(commands_of(CHECK_LUA), used);
     }
 }

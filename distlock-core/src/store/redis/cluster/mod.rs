@@ -9,7 +9,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use futures_util::future::join_all;
+use futures_util::{
+    TryFutureExt,
+    future::{join_all, try_join, try_join_all},
+};
 use tokio::time::timeout;
 
 mod routing;
@@ -18,8 +21,13 @@ mod topology;
 
 use self::servers::{Node, Servers};
 use super::{
-    commands::AcquireArgs, connect::endpoint::Endpoint, key_op::KeyOp, keys::slot_of, queue::ReleaseMode,
-    waiters::Waiters, with_failover_retry_window,
+    commands::AcquireArgs,
+    connect::endpoint::Endpoint,
+    key_op::KeyOp,
+    keys::{KEY_PERMITS, slot_of},
+    queue::ReleaseMode,
+    waiters::Waiters,
+    with_failover_retry_window,
 };
 use crate::{
     store::{
@@ -30,6 +38,7 @@ use crate::{
         error::{LockError, StoreError, StoreErrorKind},
         holder::{Holder, HolderId},
         key::Key,
+        limits::MAX_BUILT_IN_PERMITS,
         token::{FencingToken, OwnerToken},
     },
 };
@@ -122,6 +131,7 @@ impl Store for ClusterStore {
     fn capabilities(&self) -> Capabilities {
         Capabilities {
             permits: true,
+            max_permits: MAX_BUILT_IN_PERMITS,
             shared: true,
             any_runtime: true,
             reuse_owner: true,

@@ -20,6 +20,7 @@
 --   1    The owner that releases its lease or stops waiting, or the SHA-1 of that owner, or ''.
 --   2    The queue entry of the owner that requests the lock, or ''.
 --   3..  Earlier entries to remove. After a request without a reply, the client does not know which of them exist.
+--   release_permit.lua sets the field `permit` if LOCK is not permit 0.
 --
 -- Returns
 --   NOT_OWNER                 There was nothing to release. A request in the same call was not processed.
@@ -178,7 +179,7 @@ local is_semaphore = KEYS[SECOND_PERMIT] ~= nil
 local is_hash = releaser and #releaser == 40
 local lock, holder, is_marked, is_owner, free_permits, kept_permits = find_lease(releaser or requester, is_hash, first_value)
 -- The first permit has no number here, so that a plain lock needs none.
-local permit = lock >= SECOND_PERMIT and lock - SECOND_PERMIT + 1
+local permit = lock >= SECOND_PERMIT and lock - SECOND_PERMIT + 1 or ARGV.permit
 
 -- Step 2: end the lease or the wait -----------------------------------------------------------------------------------
 
