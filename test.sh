@@ -258,6 +258,8 @@ long_schedules() {
     cargo run --release -p faults -- simulate --seeds 2000
     cargo run --release -p faults -- simulate --seeds 2000 --mixed
     cargo run --release -p faults -- simulate --seeds 2000 --permits 2
+    cargo run --release -p faults -- simulate --seeds 500 --permits 6
+    cargo run --release -p faults -- simulate --seeds 1000 --permits 66
     cargo run --release -p faults -- simulate --seeds 2000 --replay
     cargo run --release -p faults -- simulate --seeds 2000 --shared
 }
@@ -276,7 +278,7 @@ long_upgrade() {
         DISTLOCK_RELEASED=$1 DISTLOCK_RELEASED_PROGRAMS=$old/$1/bin DISTLOCK_UPGRADE_STORE=$2 \
             cargo test "${packages[@]}" --test "$3" -- --ignored "${@:4}" || status=1
     }
-    alongside 389a81c redis beside_released --nocapture
+    alongside 389a81c redis beside_released --nocapture --skip semaphore
     alongside a6d71e3 redis beside_released --nocapture
     alongside 265176f0 redis beside_released --nocapture
     alongside 265176f0 postgres beside_released --nocapture

@@ -3,7 +3,9 @@
 //! `./test.sh long upgrade` runs these tests once for each released version and each of its stores.
 
 use std::{
+    collections::BTreeSet,
     io::read_to_string,
+    path::Path,
     process::{Child, Command, Stdio},
     thread::{self, JoinHandle, sleep},
     time::Duration,
@@ -42,8 +44,21 @@ impl Service {
             Released => released_program("upgrade"),
             New => env!("CARGO_BIN_EXE_upgrade").into(),
         };
+        Self::run(version, &program, url, [tasks, lasts, pause])
+    }
+
+    /// Starts a process whose tasks each hold a permit of one semaphore for 100 ms, again and again.
+    fn start_with_permits(version: Version, url: &str, tasks: u32, permits: u32) -> Self {
+        let program = match version {
+            Released => released_program("permits"),
+            New => env!("CARGO_BIN_EXE_permits").into(),
+        };
+        Self::run(version, &program, url, [tasks, 100, permits])
+    }
+
+    fn run(version: Version, program: &Path, url: &str, numbers: [u32; 3]) -> Self {
         let mut command = Command::new(program);
-        command.arg(url).args([tasks, lasts, pause].map(|number| number.to_string()));
+        command.arg(url).args(numbers.map(|number| number.to_string()));
         let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("it starts");
         let output = process.stdout.take().expect("its output");
         Self { version, process, written: thread::spawn(|| read_to_string(output).expect("UTF-8")) }
@@ -163,4 +178,33 @@ fn a_new_service_goes_on_with_what_killed_ones_have_left() {
     sleep(8 * SECOND);
     let ended: Vec<_> = killed.into_iter().chain(new.map(Service::end)).collect();
     keep_the_promises(&ended, ttl * SECOND + LONGEST);
+}
+
+#[test]
+#[ignore = "needs the released version"]
+fn a_large_semaphore_keeps_its_limit_beside_released_services_with_64_permits() {
+    const LIMIT: u32 = 100;
+    let server = Server::start();
+    let url = format!("{}?ttl=3s", server.url());
+    let released = || Service::start_with_permits(Released, &url, 30, 64);
+    let new = || Service::start_with_permits(New, &url, 60, LIMIT);
+    let (mut running, mut ended) = (vec![released(), new(), released(), new()], Vec::new());
+    for replacement in [Released, New] {
+        sleep(4 * SECOND);
+        ended.push(running.remove(0).kill());
+        running.push(if replacement == New { new() } else { released() });
+    }
+    sleep(6 * SECOND);
+    ended.extend(running.into_iter().map(Service::end));
+
+    // Each permit is judged as a lock, so the limit holds if no number is too high.
+    let held: Vec<_> = ended.iter().flat_map(|service| &service.calls).map(|(held, _)| *held).collect();
+    assert_eq!(judge(&held, &[]), [""; 0]);
+    let permits: BTreeSet<_> = held.iter().map(|held| held.key).collect();
+    assert_eq!(permits, (0..LIMIT.into()).collect());
+    for Ended { version, is_fine, calls } in &ended {
+        let waited = calls.iter().map(|(_, waited)| *waited).max();
+        println!("{version:?} service: {} turns, waited for {waited:?}", calls.len());
+        assert!(*is_fine && waited.is_some_and(|waited| waited < 3 * SECOND + LONGEST), "{version:?}");
+    }
 }

@@ -247,7 +247,7 @@ impl Noted {
         let remaining = guard.remaining();
         let mut net = self.network.lock();
         for &(id, key) in &self.records {
-            let on_server = net.lock_on_server(&lock_name(key + KEYS * guard.permit()));
+            let on_server = net.lock_on_server(key + KEYS * guard.permit());
             // Only key 0 guards the resource.
             let token = guard.fencing_token_of(&key_name(key)).filter(|_| key == 0).map(FencingToken::value);
             net.history.granted(id, guard.permit(), token, micros(remaining), on_server);
@@ -310,7 +310,7 @@ impl Noted {
         }
         let mut net = self.network.lock();
         for &(id, key) in &self.records {
-            let on_server = net.lock_on_server(&lock_name(key + KEYS * guard.permit()));
+            let on_server = net.lock_on_server(key + KEYS * guard.permit());
             net.history.observed(id, micros(remaining), on_server);
         }
     }

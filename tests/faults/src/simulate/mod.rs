@@ -35,7 +35,7 @@ pub mod plan;
 pub mod server;
 
 use calls::make_calls;
-use history::History;
+use history::{BLOCKER, History};
 use hosts::{FORKED, Hosts, PLANNED};
 use network::{HostEvent, Network};
 use plan::{Fault, Kinds, Plan, seconds};
@@ -254,7 +254,8 @@ async fn end(network: &Network, tasks: &[(u32, JoinHandle<()>)]) {
 /// No key of the server is left that `matters`.
 fn nothing_is_left(network: &Network, matters: impl Fn(&[u8]) -> bool) {
     let mut net = network.lock();
-    let left = net.server.core.data.keys().filter(|name| matters(name));
+    let data = &net.server.core.data;
+    let left = data.keys().filter(|name| matters(name) && data.owner_of(name).as_deref() != Some(BLOCKER));
     let names: Vec<_> = left.map(|name| String::from_utf8_lossy(name).replace('\u{1f}', "|")).collect();
     if !names.is_empty() {
         net.history.violated(format!("left on the server: {names:?}"));

@@ -11,7 +11,7 @@ use distlock::{FencingToken, LockError, LockGuard, LockManager, LockRequest, dis
 use tokio::time::sleep;
 
 use super::{
-    load::{Load, PERMITS},
+    load::{FEW_PERMITS, Load, PERMITS},
     record::{Log, now},
 };
 use crate::{
@@ -26,6 +26,8 @@ const WAIT: u64 = 400;
 const PATIENCE: u64 = 1000;
 /// The window of `once`: longer than many faults, and short enough for several runs in a short soak.
 pub(super) const WINDOW: Duration = Duration::from_millis(700);
+/// How much longer the functions of the large semaphore run.
+const LONG_WORK: Duration = Duration::from_millis(250);
 /// The counter of granted calls for several keys.
 pub(super) const SEVERAL_KEYS: &str = "several keys granted";
 
@@ -37,7 +39,8 @@ pub(super) enum Kind {
     Lead,
     Once,
     Replay,
-    Permits,
+    FewPermits,
+    ManyPermits,
     Reader,
     Writer,
 }
@@ -95,7 +98,9 @@ impl<'a> Call<'a> {
             Kind::Lead => self.lead().await,
             Kind::Once => self.once().await,
             Kind::Replay => self.replay(chance).await,
-            Kind::Permits => self.permits().await,
+            Kind::FewPermits => self.permits(FEW_PERMITS).await,
+            // The functions are long, so that few calls fill the semaphore.
+            Kind::ManyPermits => Self { work: self.work + LONG_WORK, ..self }.permits(PERMITS).await,
             Kind::Reader => Self { is_reader: true, ..self }.read_or_write().await,
             Kind::Writer => self.read_or_write().await,
         }
@@ -124,12 +129,15 @@ impl<'a> Call<'a> {
         self.hold_and_release(guard, &keys, self.load.ttl).await
     }
 
-    async fn permits(&self) -> io::Result<()> {
+    async fn permits(&self, limit: u64) -> io::Result<()> {
         let key = self.load.semaphore_key();
-        let request = self.locks.lock(name(key)).permits(usize::try_from(PERMITS).expect("a small number"));
+        let request = self.locks.lock(name(key)).permits(usize::try_from(limit).expect("a small number"));
         let Some(guard) = self.acquire(request, self.load.ttl).await? else { return Ok(()) };
         self.log.saw("permits granted")?;
         let permit = guard.permit() as u64;
+        if permit >= limit {
+            self.log.broke(&format!("a call with {limit} permits was granted permit {permit}"))?;
+        }
         self.hold_and_release(guard, &[key + permit], self.load.ttl).await
     }
 

@@ -1,7 +1,8 @@
 //! The keys of a soak, and how the workers lock them.
 
-/// How many permits the semaphore has.
-pub(super) const PERMITS: u64 = 3;
+/// The two limits with which calls use the semaphore's key. The larger one needs Redis's permit set.
+pub(super) const FEW_PERMITS: u64 = 3;
+pub(super) const PERMITS: u64 = 67;
 
 /// What the workers lock. All times are in ms.
 ///

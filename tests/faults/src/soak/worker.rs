@@ -25,7 +25,9 @@ use crate::{Outcome, chance::Chance};
 fn kinds_of_tasks(load: Load) -> Vec<Kind> {
     let mut counts = vec![(Kind::OneKey, 4), (Kind::SeveralKeys, 1), (Kind::Lead, 1)];
     if !load.is_quorum {
-        counts.extend([(Kind::Once, 2), (Kind::Replay, 3), (Kind::Permits, 2)]);
+        counts.extend([(Kind::Once, 2), (Kind::Replay, 3), (Kind::FewPermits, 2)]);
+        // Together, the workers have more of these tasks than there are permits.
+        counts.push((Kind::ManyPermits, 26));
         counts.extend([(Kind::Reader, 2), (Kind::Writer, 1)]);
     }
     counts.into_iter().flat_map(|(kind, count)| vec![kind; count]).collect()

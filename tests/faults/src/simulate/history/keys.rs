@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{CallRecord, History, lock_name, readers};
+use super::{BLOCKER, CallRecord, History, lock_name, readers};
 use crate::simulate::{
     hosts::FORKED,
     plan::{Asks, KEYS},
@@ -84,13 +84,13 @@ impl History {
             }
             in_order(&watch.arrivals).into_iter().map(|(owner, came)| (owner.clone(), came)).collect()
         };
-        self.keys.iter_mut().map(queue).collect()
+        self.keys.iter_mut().take(KEYS).map(queue).collect()
     }
 
     /// A waiter that has got its key was the first in its queue, as exactly as a question travels.
     pub fn first_is_served(&mut self, before: &[Vec<(Vec<u8>, f64)>], data: &Data) {
         for key in 0..self.keys.len() {
-            let Some(holder) = data.owner_of(self.keys[key].lock.as_bytes()) else { continue };
+            let Some(holder) = self.holder_of(key, data) else { continue };
             // The permits of a key have one queue.
             let Some(queue) = before.get(key % KEYS) else { return };
             let Some((_, first)) = queue.first() else { continue };
@@ -98,6 +98,10 @@ impl History {
                 self.violated(format!("a waiter of key {key} was served before the first in the queue"));
             }
         }
+    }
+
+    fn holder_of(&self, key: usize, data: &Data) -> Option<Vec<u8>> {
+        data.lease_of(self.keys[key].lock.as_bytes(), key / KEYS).map(|(owner, _)| owner)
     }
 
     /// Looks at the keys, if the server has changed.
@@ -109,8 +113,9 @@ impl History {
             self.violated(format!("{} does not lapse", super::shown(name)));
         }
         for key in 0..self.keys.len() {
-            let holder = data.owner_of(self.keys[key].lock.as_bytes());
-            let readers = readers::on_server(data, &self.keys[key].lock);
+            let holder = self.holder_of(key, data);
+            let readers =
+                if key < KEYS { readers::on_server(data, &self.keys[key].lock) } else { BTreeSet::new() };
             if holder != self.keys[key].holder || readers != self.keys[key].readers {
                 self.waited(key);
                 self.keys[key].readers = readers;
@@ -126,6 +131,9 @@ impl History {
     /// Notes for how long calls have waited for a key in vain. What is longest is so before the key gets
     /// another holder, or a waiting call its end.
     pub(super) fn waited(&mut self, key: usize) {
+        if self.keys[key].holder.as_deref() == Some(BLOCKER) {
+            return;
+        }
         let now = self.now();
         let waiting = self.calls.iter().filter(|call| self.waits(call, key, now));
         let Some(waits_since) = waiting.map(|call| self.live_since(call, now)).min() else { return };

@@ -25,6 +25,9 @@ mod readers;
 
 use keys::KeyWatch;
 
+/// The owner of the permits that a schedule [blocks](Plan::blocked_locks).
+pub const BLOCKER: &[u8] = b"018f3a52-0000-8000-8000-00000000000a blocker";
+
 /// Tells a call from another.
 pub type CallId = usize;
 
@@ -448,8 +451,10 @@ impl History {
                 // It may just have learned that its work is done.
                 && other.plan.once.is_none()
         };
+        // A server that loses its data frees the blocked permits.
+        let blocked = if self.has_lost_data { 0 } else { self.plan.blocked_locks().len() / KEYS };
         let mut passed_over = self.calls.iter().enumerate().filter(|(_, other)| is_passed_over(other));
-        if let Some((other, _)) = passed_over.nth(call.plan.permits - 1) {
+        if let Some((other, _)) = passed_over.nth(call.plan.permits - blocked - 1) {
             self.violated(format!("call {id} was served before call {other} of its runtime"));
         }
     }

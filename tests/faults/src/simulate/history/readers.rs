@@ -3,7 +3,10 @@
 use std::collections::BTreeSet;
 
 use super::{History, keys::TRAVELS};
-use crate::simulate::server::data::{Data, Map, Value};
+use crate::simulate::{
+    plan::KEYS,
+    server::data::{Data, Map, Value},
+};
 
 /// The fields of a wait queue entry that decide the order.
 struct Entry {
@@ -53,7 +56,7 @@ impl History {
         let Some(request) = words.iter().find_map(|word| Entry::parse(word)) else { return };
         #[expect(clippy::cast_precision_loss, reason = "a time in us has fewer than 53 bits")]
         let arrival = data.now as f64 - request.waited_us;
-        for key in 0..self.keys.len() {
+        for key in 0..KEYS {
             let watch = &self.keys[key];
             // `first_is_served` has checked a reader that was handed the lock.
             let had_lease =

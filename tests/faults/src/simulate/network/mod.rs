@@ -18,8 +18,8 @@ use tokio::{
 };
 
 use super::{
-    history::History,
-    plan::Plan,
+    history::{BLOCKER, History, lock_name},
+    plan::{KEYS, Plan},
     server::{Server, commands::Session},
 };
 use crate::chance::Chance;
@@ -125,6 +125,10 @@ impl Network {
         };
         net.server.core.run_id = plan.seed << 8;
         net.server.core.started = EPOCH - 1_000_000_000;
+        let in_a_week_ms = EPOCH / 1000 + 7 * 86_400_000;
+        for lock in plan.blocked_locks() {
+            net.server.core.data.set(lock_name(lock).as_bytes(), BLOCKER.to_vec(), Some(in_a_week_ms));
+        }
         for (number, (at, _)) in plan.faults.iter().enumerate() {
             net.add(*at, Event::Begin(number));
         }
@@ -234,11 +238,9 @@ impl Net {
 
     /// The owner of a lock on the server, and when its lease ends, in us since the world began; `None` if it is free.
     #[must_use]
-    pub fn lock_on_server(&self, key: &str) -> Option<(Vec<u8>, u64)> {
-        let data = &self.server.core.data;
-        let ends = data.ends(key.as_bytes())?;
-        let owner = data.owner_of(key.as_bytes()).filter(|_| ends * 1000 >= self.clock.at(self.now()))?;
-        Some((owner, self.clock.when(ends * 1000)))
+    pub fn lock_on_server(&self, lock: usize) -> Option<(Vec<u8>, u64)> {
+        let (owner, ends) = self.server.core.data.lease_of(lock_name(lock).as_bytes(), lock / KEYS)?;
+        (ends >= self.clock.at(self.now())).then(|| (owner, self.clock.when(ends)))
     }
 
     fn handle_due(&mut self, for_hosts: &mut Vec<HostEvent>) {

@@ -3,7 +3,7 @@
 //! A new fault gets a variant of [`Fault`], a place in `Fault::of_kind`, and what it does in `Net::begin`
 //! (the network and the server) or `Hosts::begin` (processes).
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, ops::Range};
 
 use crate::chance::Chance;
 
@@ -62,10 +62,11 @@ pub enum Kinds {
 
 impl Kinds {
     /// One of each, with the options by which `faults simulate` runs it.
-    pub const ALL: [(Self, &str); 5] = [
+    pub const ALL: [(Self, &str); 6] = [
         (Self::Plain, ""),
         (Self::Mixed, "--mixed"),
         (Self::Permits(2), "--permits 2"),
+        (Self::Permits(66), "--permits 66"),
         (Self::Replay, "--replay"),
         (Self::Shared, "--shared"),
     ];
@@ -204,6 +205,16 @@ impl Plan {
         let puts_off = chance.pick(&[0, 0, 3, 10]);
         let forks = chance.one_in(3);
         Self { seed, lanes, forks, permits: 1, tasks, faults, stops, latency, puts_off }
+    }
+
+    /// Returns the permits that are taken before the schedule begins, numbered as locks.
+    ///
+    /// A schedule has too few calls to fill a large semaphore. So its calls only get permit 0, the permits from 64
+    /// upwards, and with every other seed permit 1.
+    #[must_use]
+    pub fn blocked_locks(&self) -> Range<usize> {
+        let first = if self.seed.is_multiple_of(2) { 1 } else { 2 };
+        if self.permits > 64 { first * KEYS..64 * KEYS } else { 0..0 }
     }
 
     /// The same schedule with these kinds of locks. A call loses the settings that its kind excludes.

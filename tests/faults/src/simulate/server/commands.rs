@@ -5,7 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    ops::RangeInclusive,
+    ops::{Bound, RangeBounds},
     sync::Arc,
 };
 
@@ -76,7 +76,7 @@ pub struct Caller {
 
 const WRITES: [&str; 5] = ["DEL", "PEXPIRE", "SET", "ZADD", "ZREM"];
 const NEEDS_MEMORY: [&str; 2] = ["SET", "ZADD"];
-const READS: [&str; 5] = ["EXISTS", "GET", "PTTL", "ZCARD", "ZRANGE"];
+const READS: [&str; 7] = ["EXISTS", "GET", "PTTL", "ZCARD", "ZCOUNT", "ZRANGE", "ZSCORE"];
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
@@ -149,10 +149,6 @@ fn perform(core: &mut Core, caller: &Caller, name: &str, words: &[Vec<u8>]) -> R
             let parts = [data.now / 1_000_000, data.now % 1_000_000];
             Reply::Array(parts.map(|part| Reply::text(part.to_string())).to_vec())
         }
-        ("ZADD", [key, score, member]) => {
-            let score: f64 = number(score, "a valid float")?;
-            count(data.change(key, |members| usize::from(members.insert(member.clone(), score).is_none()))?)
-        }
         ("ZADD", [key, xx, ch, score, member]) if xx == b"XX" && ch == b"CH" => {
             let score: f64 = number(score, "a valid float")?;
             let old =
@@ -160,13 +156,28 @@ fn perform(core: &mut Core, caller: &Caller, name: &str, words: &[Vec<u8>]) -> R
             Reply::Int(old.is_some_and(|old| old.total_cmp(&score).is_ne()).into())
         }
         ("ZCARD", [key]) => count(data.read(key, |members: &Map| members.len())?),
-        ("ZRANGE", [key, min, max, by, limit, offset, most]) if by == b"BYSCORE" && limit == b"LIMIT" => {
-            let scores: RangeInclusive<f64> = number(min, "a valid float")?..=number(max, "a valid float")?;
-            let (offset, most) = (number(offset, "an integer")?, number(most, "an integer")?);
-            data.read(key, |members: &Map| {
-                let inside = in_order(members).into_iter().filter(|(_, score)| scores.contains(score));
-                Reply::Array(inside.skip(offset).take(most).map(|(member, _)| Reply::text(member)).collect())
-            })?
+        ("ZADD", [key, pairs @ ..]) if pairs.len() == 2 || pairs.len() == 4 => {
+            let scored =
+                pairs.chunks(2).map(|pair| Ok((pair[1].clone(), number(&pair[0], "a valid float")?)));
+            let scored: Vec<(Vec<u8>, f64)> = scored.collect::<Result<_, Reply>>()?;
+            count(data.change(key, |members| {
+                let before = members.len();
+                members.extend(scored);
+                members.len() - before
+            })?)
+        }
+        ("ZSCORE", [key, member]) => {
+            let score = data.read(key, |members: &Map| members.get(member).copied())?;
+            score.map_or(Reply::Nil, |score| Reply::text(format!("{score}")))
+        }
+        ("ZCOUNT", [key, min, max]) => {
+            let scores = (bound(min)?, bound(max)?);
+            count(data.read(key, |members: &Map| {
+                members.values().filter(|score| scores.contains(*score)).count()
+            })?)
+        }
+        ("ZRANGE", [key, from, to, by, options @ ..]) if by == b"BYSCORE" => {
+            range_by_score(data, key, [from, to], options)?
         }
         ("ZRANGE", [key, first, last, scores @ ..]) => {
             let (first, last) = (integer(first)?, integer(last)?);
@@ -223,6 +234,40 @@ fn set(data: &mut Data, key: &[u8], value: &[u8], options: &[Vec<u8>]) -> Result
     }
     data.set(key, value.to_vec(), ends);
     Ok(before.unwrap_or(Reply::Status("OK")))
+}
+
+/// Parses one end of a range of scores.
+fn bound(word: &[u8]) -> Result<Bound<f64>, Reply> {
+    match word.strip_prefix(b"(") {
+        Some(score) => number(score, "a valid float").map(Bound::Excluded),
+        None => number(word, "a valid float").map(Bound::Included),
+    }
+}
+
+/// Performs `ZRANGE key from to BYSCORE [REV] LIMIT offset count [WITHSCORES]`.
+fn range_by_score(
+    data: &mut Data,
+    key: &[u8],
+    [from, to]: [&Vec<u8>; 2],
+    options: &[Vec<u8>],
+) -> Result<Reply, Reply> {
+    let is_reversed = options.first().is_some_and(|option| option == b"REV");
+    let [_limit, offset, most, with_scores @ ..] = &options[usize::from(is_reversed)..] else {
+        return Err(Reply::error("ERR syntax error"));
+    };
+    let scores = if is_reversed { (bound(to)?, bound(from)?) } else { (bound(from)?, bound(to)?) };
+    let (offset, most) = (number(offset, "an integer")?, number(most, "an integer")?);
+    data.read(key, |members: &Map| {
+        let mut inside = in_order(members);
+        inside.retain(|(_, score)| scores.contains(score));
+        if is_reversed {
+            inside.reverse();
+        }
+        let shown = inside.into_iter().skip(offset).take(most).flat_map(|(member, score)| {
+            [Some(Reply::text(member)), with_scores.first().map(|_| Reply::text(format!("{score}")))]
+        });
+        Reply::Array(shown.flatten().collect())
+    })
 }
 
 /// The members from one place to another. A place below 0 is counted from the end.

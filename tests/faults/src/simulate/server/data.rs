@@ -90,6 +90,18 @@ impl Data {
         Some(value[..mark.unwrap_or(value.len())].to_vec())
     }
 
+    /// Returns the owner of a permit that is stored under `name`, and the end of its lease in us by the server's
+    /// clock. `name` is a lock, or a permit set.
+    pub fn lease_of(&self, name: &[u8], permit: usize) -> Option<(Vec<u8>, u64)> {
+        let Value::Sorted(members) = self.peek(name)? else {
+            return Some((self.owner_of(name)?, self.ends(name)? * 1000));
+        };
+        let whole = |score: &f64| format!("{}", score.floor()).parse::<u64>().ok();
+        let ends = whole(members.get(permit.to_string().as_bytes())?).filter(|ends| *ends >= self.now)?;
+        let (owner, _) = members.iter().find(|(_, score)| whole(score) == Some(permit as u64))?;
+        Some((owner.clone(), ends.min(self.ends(name)? * 1000)))
+    }
+
     /// When a key ends, in ms by the server's clock; `None` for never, and for no key.
     pub fn ends(&self, key: &[u8]) -> Option<u64> {
         self.entries.get(key)?.ends
