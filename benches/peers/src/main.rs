@@ -19,12 +19,13 @@ mod many_keys;
 mod measure;
 mod memory;
 mod quorum;
+mod server_cost;
 mod table;
 mod turns;
 
 type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
-const USAGE: &str = "usage: peers all [ROUNDS] | only ROWS ROUNDS | against PROGRAM ROUNDS | quorum";
+const USAGE: &str = "usage: peers all [ROUNDS] | only ROWS ROUNDS | against PROGRAM ROUNDS | quorum | server-cost";
 
 fn main() -> Outcome<()> {
     let args: Vec<String> = std::env::args().skip(1).collect();
@@ -35,6 +36,7 @@ fn main() -> Outcome<()> {
         ["only", rows, rounds] => all::only(rows, rounds.parse()?),
         ["against", program, rounds] => against::run(program.as_ref(), rounds.parse()?),
         ["quorum"] => quorum::run(),
+        ["server-cost"] => server_cost::run(),
         // The worker processes of the modes above. `against` also passes `free` and `cycles` to earlier builds.
         ["free", tasks, name, url] => free_key::work(tasks.parse()?, name, url),
         ["cycles", name, cycles] => instructions::work(name, cycles.parse()?),
