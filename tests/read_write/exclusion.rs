@@ -96,6 +96,20 @@ async fn a_nested_call_is_reentrant_for_readers_and_writers(store: Fixture) {
     }
 }
 
+// The documented limit of the check for nested calls.
+on_every_store!(a_reader_under_a_guard_is_only_detected_inside_run);
+async fn a_reader_under_a_guard_is_only_detected_inside_run(store: Fixture) {
+    let (one, two) = store.two_managers().await;
+    let guard = read(&one).await;
+    let nested = guard.run(reader(&one).acquire()).await.unwrap();
+    assert!(matches!(nested, Err(LockError::Reentrant { .. })), "{nested:?}");
+
+    assert!(!is_busy(reader(&one)).await, "while no writer waits");
+    let _waiting = wait_for(writer(&two));
+    await_waiters(&one, 1).await;
+    assert!(is_busy(reader(&one)).await, "behind a writer");
+}
+
 on_every_store!(a_reader_of_several_keys_shares_each_of_them);
 async fn a_reader_of_several_keys_shares_each_of_them(store: Fixture) {
     let (one, two) = store.two_managers().await;

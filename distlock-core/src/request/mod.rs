@@ -371,26 +371,38 @@ impl LockRequest {
     /// Each reader has a separate lease, which is renewed and can be lost like any other. A reader that crashes
     /// keeps writers out until its TTL expires.
     ///
-    /// A nested call for the same key fails with [`LockError::Reentrant`], even between two readers. The inner
-    /// reader would otherwise wait behind a writer that waits for the outer reader. A reader cannot be upgraded
-    /// to a writer.
-    ///
     /// Read-write locks are not available on Redlock, and cannot be combined with [`once`](Self::once),
     /// [`permits`](Self::permits), [`fenced`](Self::fenced), [`at_least`](Self::at_least),
     /// [`fair(false)`](Self::fair) or a leader election. Writers can use all of those, but only permit 0 of a
     /// semaphore excludes readers.
+    ///
+    /// # Deadlocks
+    /// Do not request a read lock while you hold one for the same key. If a writer arrives in between, the inner
+    /// reader waits for that writer, and the writer waits for the outer reader. All new readers then wait too, until
+    /// one of the two calls times out. A reader cannot be upgraded to a writer either.
+    ///
+    /// Inside a locked function, [`run`](Self::run) or [`LockGuard::run`], such a call always fails with
+    /// [`LockError::Reentrant`]. **If you only hold a guard, distlock cannot detect the mistake,** because you may
+    /// have moved the guard to another task. The inner call then succeeds whenever no writer is waiting, so your tests
+    /// will probably pass. Do the work inside [`LockGuard::run`], as the example does.
     ///
     /// # Examples
     /// ```
     /// # extern crate distlock_core as distlock;
     /// # async fn example() -> Result<(), distlock::LockError> {
     /// let manager = distlock::LockManager::in_memory();
-    /// let one = manager.lock("catalog").shared().acquire().await?;
-    /// let other = manager.lock("catalog").shared().acquire().await?;
-    /// assert!(manager.lock("catalog").try_acquire().await?.is_none());
+    /// let read = manager.lock("catalog").shared();
+    /// let guard = read.clone().acquire().await?;
     ///
-    /// one.release().await?;
-    /// other.release().await?;
+    /// // Another task can read at the same time, but not write.
+    /// tokio::spawn(read.clone().run(async {})).await.unwrap()?;
+    /// assert!(tokio::spawn(manager.lock("catalog").try_acquire()).await.unwrap()?.is_none());
+    ///
+    /// // Inside `run`, a nested reader fails immediately instead of risking a deadlock.
+    /// let nested = guard.run(read.acquire()).await?;
+    /// assert!(matches!(nested, Err(distlock::LockError::Reentrant { .. })));
+    ///
+    /// guard.release().await?;
     /// assert!(manager.lock("catalog").try_acquire().await?.is_some());
     /// # Ok(()) }
     /// # let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -590,7 +602,7 @@ impl LockRequest {
     /// polled. On PostgreSQL, and on a Redis server that allows RESP3 and pub/sub, this order also holds
     /// across runtimes and processes, except for waiters with [`fair(false)`](Self::fair). Redlock has no
     /// wait queues. When a waiter gives up, the next waiter in its runtime inherits its place in the store's
-    /// queue.
+    /// queue. While [readers](Self::shared) hold the key, a writer keeps an inherited place for at most 2.4 s.
     ///
     /// # Errors
     /// - [`LockError::Busy`] if the key is still held when the wait times out. A call without `wait` also
