@@ -44,6 +44,10 @@ impl<'a> Client<'a> {
     }
 
     pub(crate) async fn release(&self) {
-        assert!(self.store.release(&self.key, &self.owner).await.unwrap());
+        assert!(self.try_release().await.unwrap());
+    }
+
+    pub(crate) async fn try_release(&self) -> Result<bool, StoreError> {
+        self.store.release(&self.key, &self.owner).await
     }
 }

@@ -55,6 +55,27 @@ async fn readers_and_writers_poll_without_pub_sub() {
 }
 
 #[tokio::test]
+async fn a_reader_that_could_not_release_does_not_acquire() {
+    let server = RedisServer::start();
+    for denied in ["-zadd", "-zrange", "-zrem"] {
+        server.command::<()>(&["ACL", "SETUSER", "default", "+@all", denied]).await;
+        let error = reader(&connect(server.url()).await).acquire().await.unwrap_err();
+        assert_eq!(server.keys().await, [""; 0], "{denied}: {error}");
+    }
+}
+
+#[tokio::test]
+async fn readers_work_without_zcard() {
+    let server = RedisServer::start();
+    server.command::<()>(&["ACL", "SETUSER", "default", "-zcard"]).await;
+    let locks = connect(server.url()).await;
+    for guard in [read(&locks).await, read(&locks).await] {
+        guard.release().await.unwrap();
+    }
+    assert_eq!(server.keys().await, [""; 0]);
+}
+
+#[tokio::test]
 async fn with_replicas_a_reader_starts_only_when_its_lease_is_replicated() {
     let primary = RedisServer::start_with(&["--repl-diskless-sync-delay", "0"]);
     let replica = RedisServer::start_with(&["--replicaof", "127.0.0.1", &primary.port().to_string()]);

@@ -105,3 +105,23 @@ async fn a_writer_that_gives_up_lets_the_readers_behind_it_in(store: Fixture) {
     let _also_reading = behind.await.unwrap().unwrap();
     assert_eq!(reader_count(&one).await, 2);
 }
+
+on_every_store!(writers_that_give_up_in_turn_do_not_starve_a_reader);
+async fn writers_that_give_up_in_turn_do_not_starve_a_reader(store: Fixture) {
+    let (one, two) = store.two_managers().await;
+    let _reading = read(&one).await;
+    let first_writer = wait_for(writer(&two));
+    await_waiters(&one, 1).await;
+    let behind = wait_for(reader(&one));
+    await_waiters(&one, 2).await;
+    // The store calculates arrivals from requests, whose latencies differ.
+    sleep(Duration::from_millis(100)).await;
+    let second_writer = wait_for(writer(&two));
+    yield_now().await;
+
+    // The second writer inherits the first one's entry in the store's queue.
+    first_writer.abort();
+    let _also_reading = granted(behind).await;
+    assert!(!second_writer.is_finished());
+    await_waiters(&one, 1).await;
+}

@@ -8,13 +8,16 @@ use distlock::{LockGuard, LockManager, LockRequest};
 use test_support::{eventually, in_time};
 use tokio::task::JoinHandle;
 
+mod backlog;
 mod client;
 mod deployments;
 mod exclusion;
 mod fairness;
 mod leases;
+mod polling;
 mod postgres_checks;
 mod redis_rules;
+mod redis_scripts;
 mod redis_traffic;
 mod rejections;
 

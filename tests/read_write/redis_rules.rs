@@ -1,9 +1,15 @@
 //! The rules of `readers.lua` and of its client. Each test fails if its rule is removed.
 
-use std::time::Duration;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use distlock::RedisStore;
-use test_support::{Proxy, RedisServer, eventually};
+use test_support::{Proxy, RedisServer, RewritingProxy, eventually};
 use tokio::task::JoinSet;
 
 use super::{
@@ -43,6 +49,16 @@ async fn the_lock_expires_with_the_longest_lease() {
 }
 
 #[tokio::test]
+async fn a_set_of_readers_that_was_evicted_expires_again() {
+    let (server, store) = start();
+    let _long = Client::reader(&store).holding(LONG).await;
+    let set = server.keys().await.into_iter().find(|key| key != REDIS_KEY).unwrap();
+    server.command::<()>(&["DEL", &set]).await;
+    let _short = Client::reader(&store).holding(MINUTE).await;
+    assert!(server.command::<i64>(&["PTTL", &set]).await > 0);
+}
+
+#[tokio::test]
 async fn the_last_reader_hands_the_key_to_the_waiting_writer() {
     let (server, store) = start();
     let (first, last) =
@@ -62,6 +78,32 @@ async fn a_reader_joins_only_if_no_writer_came_before_it() {
     assert!(!Client::writer(&store).request_after(10).await);
     assert!(!Client::reader(&store).request_after(0).await, "a later reader");
     assert!(Client::reader(&store).request_after(20).await, "an earlier reader");
+}
+
+#[tokio::test]
+async fn a_slow_request_does_not_put_a_reader_behind_a_later_writer() {
+    let server = RedisServer::start();
+    // The server takes a request that understates its wait for one that was long in flight.
+    let is_slow = Arc::new(AtomicBool::new(false));
+    let slows = Arc::clone(&is_slow);
+    let proxy = RewritingProxy::to(server.port(), move |mut words| {
+        if slows.load(Relaxed) {
+            let entry = words.last_mut().unwrap();
+            let mut fields: Vec<_> = entry.split(|byte| *byte == b' ').collect();
+            fields[2] = b"0";
+            *entry = fields.join(&b' ');
+        }
+        words
+    })
+    .await;
+    let store = RedisStore::open(&format!("{}?response_timeout=20s", proxy.url())).unwrap();
+    let _reading = Client::reader(&store).holding(LONG).await;
+    assert!(!Client::writer(&store).request_after(10).await);
+    assert!(Client::reader(&store).request_after(30).await, "this grant reports the writer's arrival");
+
+    is_slow.store(true, Relaxed);
+    assert!(Client::reader(&store).request_after(20).await, "an earlier reader");
+    assert!(!Client::reader(&store).request_after(0).await, "a later reader");
 }
 
 #[tokio::test]
@@ -153,6 +195,22 @@ async fn a_demoted_server_neither_confirms_nor_denies_a_renewal() {
         server.demote().await;
         let renewed = renewing.renew(LONG).await;
         assert!(renewed.is_err(), "{renewed:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_demoted_server_neither_confirms_nor_denies_a_release() {
+    for other_readers in [0, 1] {
+        let (server, store) = start();
+        let known = Client::reader(&store).holding(MINUTE).await;
+        for _ in 0..other_readers {
+            Client::reader(&store).holding(LONG).await;
+        }
+        server.demote().await;
+        // Both requests use the open connection. A new one would find the demotion by itself.
+        let (known, unknown) =
+            tokio::join!(known.try_release(), async { Client::reader(&store).try_release().await });
+        assert!(known.is_err() && unknown.is_err(), "{known:?}, {unknown:?}");
     }
 }
 

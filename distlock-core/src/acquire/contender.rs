@@ -29,7 +29,7 @@ impl Call<'_> {
     pub(super) async fn wait_until(&self, deadline: Option<Instant>) -> AttemptResult {
         let _waiting = GaugeGuard::new(Gauge::WaitingCalls, self.key.template());
         if let Some(queue) = self.keeper.wait_queues.join(self.key) {
-            let position = queue.turns.join();
+            let position = queue.turns.join(self.reached_key.at);
             let mut entry = QueueEntry { call: self, queue: queue.into(), position: Some(position) };
             loop {
                 let has_turn = before(deadline, entry.queue().turns.wait(position)).await.is_some();
@@ -42,7 +42,7 @@ impl Call<'_> {
                 let contending = Box::pin(Contender::resume(&entry).contend(None, deadline));
                 match contending.await {
                     Some(result) => return result,
-                    None => entry.queue().turns.step_back(position),
+                    None => entry.queue().turns.step_back(position, self.reached_key.at),
                 }
             }
         }
@@ -223,7 +223,7 @@ impl<'a> Contender<'a> {
                     None => break false,
                     Some(Err(error)) => return Some(Err(error.into())),
                     Some(Ok(Some(lease))) => {
-                        entry.queue().on_granted(&lease);
+                        self.on_granted(&lease);
                         return Some(Ok(lease));
                     }
                     Some(Ok(None)) => self.state.next_attempt_at = None,
@@ -296,11 +296,37 @@ impl<'a> Contender<'a> {
     /// # Cancel safety
     /// See [`Call::attempt`].
     async fn attempt(&mut self) -> AttemptResult {
+        self.give_up_inherited_position();
         let enqueue = Enqueue::new(self.state.waiting_since).contended(self.entry.queue_state().was_queued);
         let now = Moment::now();
         let result = self.call.attempt(&mut self.state.owner, Request::Enqueue(enqueue), &now).await;
         self.record_result(&result, now.at);
         result
+    }
+
+    /// Moves a writer from an inherited position in the store's queue to its own, if readers hold the key.
+    ///
+    /// Otherwise writers that time out one after another would keep the first writer's position forever, and hold back
+    /// readers that have waited longer than any of them. This waits until a request is due anyway, so that those
+    /// writers add little load.
+    fn give_up_inherited_position(&mut self) {
+        let Self { call, entry, .. } = *self;
+        let is_inherited = self.state.waiting_since < call.reached_key.at;
+        let is_idle = self.is_queued() && self.state.owner.pending.is_none();
+        if is_inherited && is_idle && !call.key.is_shared() && entry.queue_state().is_held_by_readers() {
+            // Some stores keep an owner's position for as long as it is queued, so this takes a new owner.
+            entry.queue_state().next = None;
+            call.schedule_cleanup(&mut self.state.owner);
+            self.state.owner = call.new_owner();
+            self.state.waiting_since = call.reached_key.at;
+        }
+    }
+
+    fn on_granted(&self, lease: &Lease) {
+        let Call { keeper, key, .. } = self.call;
+        let cutoff = if key.is_shared() { keeper.manager.store.readers_cutoff(key) } else { None };
+        // A cutoff before this reader's arrival is left over from an earlier writer.
+        self.entry.queue().on_granted(lease, cutoff.filter(|cutoff| *cutoff >= self.state.waiting_since));
     }
 
     /// Shares an attempt's result with the other waiters, and schedules the next attempt.
@@ -314,7 +340,7 @@ impl<'a> Contender<'a> {
             }
         }
         if let Ok(lease) = result {
-            return self.entry.queue().on_granted(lease);
+            return self.on_granted(lease);
         }
         self.entry.queue().activity.notify_one();
         let (received, mut queue_state) = (Instant::now(), self.entry.queue_state());

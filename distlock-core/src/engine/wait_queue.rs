@@ -41,7 +41,12 @@ use crate::{
         turns::Turns,
     },
     store::{Done, HandOver, NextWaiter},
-    types::{clock::Moment, holder::Holder, key::Key, token::OwnerToken},
+    types::{
+        clock::Moment,
+        holder::{Holder, HolderKind},
+        key::Key,
+        token::OwnerToken,
+    },
     util::{
         backoff::Backoff,
         sync::Mutex,
@@ -59,10 +64,6 @@ const POLL_BACKOFF: Backoff =
 
 /// The largest fraction by which jitter shortens [`HEARTBEAT_INTERVAL`].
 const HEARTBEAT_JITTER: f64 = 0.15;
-
-/// How many waiting readers send their requests concurrently once one of them has the key. Each grant admits
-/// more, so this only limits the wasted requests of readers that are behind the next writer.
-const MAX_READERS_ADMITTED: usize = 512;
 
 /// How many waiters request a permit concurrently when that many are free. Each grant admits more. Other processes
 /// see the same free permits, so this limits the requests that are wasted when they all race for them.
@@ -276,7 +277,8 @@ impl WaitQueue {
     }
 
     /// Records that the contender was granted the key, so that the waiters behind it wait for its release.
-    pub(crate) fn on_granted(&self, lease: &Lease) {
+    /// For a reader, `cutoff` is passed to [`Turns::admit_readers`].
+    pub(crate) fn on_granted(&self, lease: &Lease, cutoff: Option<Instant>) {
         let is_alone = self.others.load(Ordering::Relaxed) == 0;
         if is_alone {
             return;
@@ -294,7 +296,7 @@ impl WaitQueue {
         }
         drop(state);
         if lease.key.is_shared() {
-            self.turns.admit_for(MAX_READERS_ADMITTED);
+            self.turns.admit_readers(cutoff);
         } else if let Some(free_permits) = lease.free_permits {
             self.turns.admit_for(MAX_ADMITTED_FOR_PERMITS.min(free_permits.into()));
         }
@@ -327,6 +329,12 @@ impl QueueState {
     /// Whether a busy reply has arrived since `instant`.
     pub(crate) fn was_busy_since(&self, instant: Instant) -> bool {
         self.busy.as_ref().is_some_and(|(_, at)| *at >= instant)
+    }
+
+    /// Whether readers held the key at the latest busy reply.
+    pub(crate) fn is_held_by_readers(&self) -> bool {
+        let holder = self.busy.as_ref().and_then(|(seen, _)| seen.holder.as_ref());
+        holder.is_some_and(|holder| holder.kind == HolderKind::Shared)
     }
 
     /// Returns the holder from the latest busy reply, with its remaining TTL as of now.

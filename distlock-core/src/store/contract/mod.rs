@@ -376,6 +376,15 @@ pub trait Store: Send + Sync + 'static {
         false
     }
 
+    /// Returns a time such that the readers that began to wait by then are ahead of every waiting writer, if a recent
+    /// grant has shown one. The manager lets exactly those readers send their requests concurrently.
+    ///
+    /// The default is `None`, and the manager then finds those readers by trial.
+    #[doc(hidden)]
+    fn readers_cutoff(&self, _key: &Key) -> Option<tokio::time::Instant> {
+        None
+    }
+
     /// Starts listening for a hand-over to an owner that has not sent an acquire request.
     ///
     /// The manager calls this when another task in this process holds the key and will [hand it

@@ -1,6 +1,9 @@
 //! A store's shared state ([`Inner`]), and the context that sends the commands of one operation ([`KeyOp`]).
 
 use std::{
+    future::poll_fn,
+    mem::take,
+    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU32},
@@ -58,6 +61,8 @@ pub(super) struct Seen {
     pub(super) expected_busy_calls: AtomicU32,
     /// The keys whose wait queue the server has rejected. `None` stands for all keys. Their waiters poll.
     pub(super) without_queue: TtlCache<Option<Key>, ()>,
+    /// The latest queue entry of each writer that polls while readers hold its key, by the start of its wait.
+    pub(super) announced_writers: TtlCache<(Key, Instant), String>,
     /// Whether these events have been logged: a rejected wait queue, and another library that uses a key.
     pub(super) is_refusal_reported: AtomicBool,
     pub(super) is_foreign_holder_reported: AtomicBool,
@@ -138,10 +143,11 @@ impl KeyOp {
 
     /// Runs a script.
     ///
-    /// The first call uses `EVAL`, which also caches the script on the server, and later calls use `EVALSHA`.
-    /// Unlike `SCRIPT LOAD`, this takes a single round trip, cannot be overtaken by a later command, and
-    /// needs no extra ACL permission. After `SCRIPT FLUSH`, a restart or a failover, one call takes an extra
-    /// round trip.
+    /// The first call on a connection uses `EVAL`, which also caches the script on the server. Later calls use
+    /// `EVALSHA` without waiting for that reply, because the server runs a connection's commands in order. Unlike
+    /// `SCRIPT LOAD`, this takes a single round trip and needs no extra ACL permission.
+    ///
+    /// After `SCRIPT FLUSH`, the calls in flight take an extra round trip, and the first of them sends the source.
     pub(super) async fn script<T: FromRedisValue>(
         &self,
         script: Script,
@@ -151,23 +157,39 @@ impl KeyOp {
         if keys.len() > 1 && self.is_moving() {
             return Err(moving());
         }
-        let known_commands = &self.store.preflight.known_commands;
-        let mut is_known = known_commands.has(script);
-        let reply = loop {
+        let scripts = &self.connection.scripts;
+        let times_sent = scripts.count(script);
+        let (mut sends_source, mut is_retry) = (times_sent == 0, false);
+        loop {
             let mut command = Cmd::with_capacity(12, 448);
-            command
-                .arg(if is_known { ["EVALSHA", script.hash()] } else { ["EVAL", script.code()] }.as_slice());
-            command.arg(keys.len()).arg(keys).arg(&args);
-            match self.send(&command).await? {
-                Value::ServerError(error) if is_known && error.code() == "NOSCRIPT" => is_known = false,
-                Value::ServerError(error) => return Err(self.failed(error.into(), Some(script))),
-                reply => break reply,
+            let name = if sends_source { ["EVAL", script.code()] } else { ["EVALSHA", script.hash()] };
+            command.arg(name.as_slice()).arg(keys.len()).arg(keys).arg(&args);
+            let mut sending = pin!(self.send(&command));
+            // The first poll queues the command. If the source were recorded before that, another thread's `EVALSHA`
+            // could overtake it, and would be retried out of order.
+            let mut is_unrecorded = sends_source;
+            let reply = poll_fn(|cx| {
+                let reply = sending.as_mut().poll(cx);
+                if take(&mut is_unrecorded) {
+                    scripts.on_sent(script);
+                }
+                reply
+            });
+            match reply.await? {
+                Value::ServerError(error) if !sends_source && error.code() == "NOSCRIPT" => {
+                    // Rely on another call's `EVAL` only once, because a supplied connection may reach several servers.
+                    let is_resent = ![0, times_sent].contains(&scripts.count(script));
+                    (sends_source, is_retry) = (is_retry || !is_resent, true);
+                }
+                Value::ServerError(error) => {
+                    if sends_source {
+                        scripts.on_rejected(script);
+                    }
+                    return Err(self.failed(error.into(), Some(script)));
+                }
+                reply => return self.read(reply),
             }
-        };
-        if !is_known {
-            known_commands.record_script(script);
         }
-        self.read(reply)
     }
 
     /// Sends a command. An error reply is returned as `Ok(Value::ServerError(..))`.

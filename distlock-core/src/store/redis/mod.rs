@@ -13,10 +13,12 @@
 //! - [`check`] verifies that the server is suitable for locks. [`grant_delay`] computes when a restarted
 //!   server or a new primary may grant leases again.
 //! - [`waiters`] tracks this process's queued owners. [`channel`] dispatches the server's push messages to
-//!   them, and [`subscriptions`] detects proxies that break pub/sub.
+//!   them, and [`subscriptions`] detects proxies that break pub/sub. [`cutoffs`] tracks which waiting readers
+//!   are ahead of the first writer.
 //! - [`settings`] has the store's settings, and `credentials` supports rotating user names and passwords.
 //! - [`script`] has the Lua scripts, [`keys`] the Redis key names, and `tls` the TLS configuration.
 //!   [`queue_entry`] reads wait queue entries. [`errors`] classifies errors and parses cluster redirects.
+//!   [`sent_scripts`] tracks which scripts a connection has sent.
 
 use std::{future::pending, marker::PhantomData, sync::Arc, time::Duration};
 
@@ -68,6 +70,10 @@ macro_rules! key_operations {
 
         fn is_queued(&self, owner: &OwnerToken) -> bool {
             self.waiters().is_waiting(owner)
+        }
+
+        fn readers_cutoff(&self, key: &Key) -> Option<tokio::time::Instant> {
+            self.waiters().cutoffs.get(key).map(|cutoff| cutoff.local)
         }
 
         fn acquire_proposed(
@@ -188,6 +194,7 @@ mod commands;
 pub(crate) mod connect;
 #[cfg(feature = "credentials")]
 mod credentials;
+mod cutoffs;
 mod diagnose;
 mod errors;
 mod grant_delay;
@@ -199,6 +206,7 @@ mod queue;
 mod queue_entry;
 mod readers;
 mod script;
+mod sent_scripts;
 pub(crate) mod settings;
 mod subscriptions;
 #[cfg(feature = "tls")]

@@ -216,10 +216,23 @@ impl KeyOp {
         // Fall back to polling. If the owner was queued before, it may already hold the lock through a
         // hand-over of unknown age, so a grant must be confirmed.
         let Some(entries) = self.waiters().fall_back_to_polling(&args.owner) else {
-            return self.take_any(args, Vec::new()).await;
+            return Box::pin(self.poll(args, Vec::new(), since)).await;
         };
-        let reply = self.take_any(args, entries).await?;
+        let reply = Box::pin(self.poll(args, entries, since)).await?;
         Box::pin(self.clone().confirm(args, reply)).await
+    }
+
+    /// Acquires for a waiter that cannot be notified. Readers and writers still keep their order.
+    async fn poll(&self, args: AcquireArgs, old_entries: Vec<String>, since: Instant) -> Result<Acquired> {
+        let entry = || self.entry(args, since.elapsed(), NO_CHANNEL);
+        if self.key.is_shared() {
+            return Ok(self.request_as_waiter(&entry(), old_entries, since).await?.1);
+        }
+        let reply = self.take_any(args, old_entries).await?;
+        if self.key.is_exclusive() {
+            self.announce_writer(&reply, since, entry).await;
+        }
+        Ok(reply)
     }
 
     async fn enqueue(&self, args: AcquireArgs, since: Instant, channel: &Channel) -> Result<Acquired> {
@@ -229,9 +242,11 @@ impl KeyOp {
         // Register the request first, because a notification can arrive as soon as it is sent.
         let old_entries = self.waiters().before_request(owner, args.ttl, Some(entry.clone()), &channel.name);
         // Both share one round trip, and the server processes the subscription first.
-        let (subscribed, reply) =
-            join(channel.subscribe(&mut &*self.connection, self.lock()), self.request(&entry, old_entries))
-                .await;
+        let (subscribed, reply) = join(
+            channel.subscribe(&mut &*self.connection, self.lock()),
+            self.request_as_waiter(&entry, old_entries, since),
+        )
+        .await;
         let (status, reply) = reply?;
         match status {
             QueueStatus::Granted => {
@@ -389,6 +404,20 @@ impl KeyOp {
         self.run_queue(("", entry, old_entries)).await?.ok_or_else(|| nonsense(UNEXPECTED_REPLY))
     }
 
+    /// Like [`request`](Self::request), for an owner that has waited since `since`.
+    async fn request_as_waiter(
+        &self,
+        entry: &str,
+        old_entries: Vec<String>,
+        since: Instant,
+    ) -> Result<(QueueStatus, Acquired)> {
+        if !self.key.is_shared() {
+            return self.request(entry, old_entries).await;
+        }
+        let reply = self.wait_as_reader(entry, old_entries, since).await?;
+        self.read_queue_reply(&reply)?.ok_or_else(|| nonsense(UNEXPECTED_REPLY))
+    }
+
     /// Runs the queue script. Returns `None` if there was nothing to release.
     pub(super) async fn run_queue(&self, args: impl ToRedisArgs) -> Result<Option<(QueueStatus, Acquired)>> {
         let reply: Value = if self.key.is_shared() {
@@ -396,13 +425,17 @@ impl KeyOp {
         } else {
             self.script(Script::Queue, &RedisKey::queue_keys(&self.key), args).await?
         };
+        self.read_queue_reply(&reply)
+    }
+
+    fn read_queue_reply(&self, reply: &Value) -> Result<Option<(QueueStatus, Acquired)>> {
         let status = |code| match code {
             WAITS => QueueStatus::Queued,
             POLLS => QueueStatus::Polling,
             _ => QueueStatus::Requeued,
         };
         let is_semaphore = self.key.permits() > 1;
-        let fields = reply.as_sequence().unwrap_or(std::slice::from_ref(&reply));
+        let fields = reply.as_sequence().unwrap_or(std::slice::from_ref(reply));
         let outcome = match fields {
             [Value::Int(NOT_OWNER)] => return Ok(None),
             [Value::Int(OK)] => (QueueStatus::Granted, Acquired::granted(None)),

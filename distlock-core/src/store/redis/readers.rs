@@ -1,23 +1,78 @@
-//! The operations of a reader, which all run `lua/readers.lua`. That script documents the protocol.
+//! The operations of a read-write lock, which all run `lua/readers.lua`. That script documents the protocol.
 //!
-//! A reader acquires and waits through [`queue`](super::queue), like the holder of a permit.
+//! A reader acquires and waits through [`queue`](super::queue), like the holder of a permit. A writer only uses this
+//! module if it has to poll while readers hold the key.
 
 use std::time::Duration;
 
-use redis::{FromRedisValue, ToRedisArgs};
+use redis::{FromRedisValue, ToRedisArgs, Value};
+use tokio::time::Instant;
 
 use super::{
     commands::owned,
-    key_op::{KeyOp, Result},
+    key_op::{KeyOp, Result, SEEN_TTL},
     keys::RedisKey,
     script::{OwnerArg, Script, millis},
 };
-use crate::types::token::OwnerToken;
+use crate::{
+    store::Acquired,
+    types::{holder::HolderKind, token::OwnerToken},
+};
 
 impl KeyOp {
     /// Runs the readers' script with the arguments of the queue script.
     pub(super) async fn run_queue_as_reader<T: FromRedisValue>(&self, args: impl ToRedisArgs) -> Result<T> {
         self.run_readers("queue", args).await
+    }
+
+    /// Sends the request of a reader that has waited since `since`, and records the cutoff that a grant reports.
+    /// Returns a reply of the queue script.
+    pub(super) async fn wait_as_reader(
+        &self,
+        entry: &str,
+        old_entries: Vec<String>,
+        since: Instant,
+    ) -> Result<Value> {
+        let cutoffs = &self.store.listeners.waiters.cutoffs;
+        let ahead_of = cutoffs.get(&self.key).filter(|cutoff| since <= cutoff.local);
+        let ahead_of = ahead_of.map(|cutoff| cutoff.server_us.to_string()).unwrap_or_default();
+        let reply: Value = self.run_readers("wait", (ahead_of, entry, old_entries)).await?;
+        // A refusal has three fields too, but the last one is the holder.
+        let Some([status, Value::Int(cutoff), Value::Int(arrival)]) = reply.as_sequence() else {
+            return Ok(reply);
+        };
+        if let (Ok(cutoff), Ok(arrival)) = (u64::try_from(*cutoff), u64::try_from(*arrival)) {
+            cutoffs.record(&self.key, cutoff, since, arrival);
+        }
+        Ok(status.clone())
+    }
+
+    /// Updates the queue entry by which a polling writer holds back later readers, given the `reply` to its latest
+    /// poll. The entry is added while readers hold the key, and removed once the writer has the key.
+    ///
+    /// Errors are ignored, because the entry only affects the order of waiters, and the next poll repeats it.
+    pub(super) async fn announce_writer(
+        &self,
+        reply: &Acquired,
+        since: Instant,
+        entry: impl FnOnce() -> String,
+    ) {
+        // Each poll has a new owner, so the start of the wait identifies the writer.
+        let (announced, writer) = (&self.store.seen.announced_writers, (self.key.clone(), since));
+        let old_entry = announced.get(&writer, Instant::now);
+        let entry = match reply {
+            Acquired::Busy { holder: Some(holder), .. } if holder.kind == HolderKind::Shared => {
+                let (entry, now) = (entry(), Instant::now());
+                announced.insert(&writer, entry.clone(), now, now + SEEN_TTL);
+                entry
+            }
+            Acquired::Granted { .. } if old_entry.is_some() => {
+                announced.remove(&writer);
+                String::new()
+            }
+            _ => return,
+        };
+        let _: Result<Value> = self.run_readers("announce", (old_entry.unwrap_or_default(), entry)).await;
     }
 
     pub(super) async fn renew_reader(&self, owner: OwnerToken, ttl: Duration) -> Result<bool> {

@@ -3,7 +3,7 @@
 use std::{
     sync::{
         LazyLock,
-        atomic::{AtomicU8, AtomicU16, Ordering},
+        atomic::{AtomicU8, Ordering},
     },
     time::Duration,
 };
@@ -31,7 +31,7 @@ pub(super) enum Script {
 }
 
 /// The source and SHA-1 of each script, indexed by [`Script`]. Comment lines are stripped.
-static SCRIPTS: LazyLock<[(String, String); 13]> = LazyLock::new(|| {
+static SCRIPTS: LazyLock<[(String, String); Script::COUNT]> = LazyLock::new(|| {
     let (next_fence, owner) = (include_str!("lua/next_fence.lua"), include_str!("lua/owner.lua"));
     let not_owner = include_str!("lua/not_owner.lua");
     let (pass_on, queue) = (include_str!("lua/pass_on.lua"), include_str!("lua/queue.lua"));
@@ -49,6 +49,7 @@ static SCRIPTS: LazyLock<[(String, String); 13]> = LazyLock::new(|| {
         &[include_str!("lua/acquire_unless_done.lua")],
         &[owner, include_str!("lua/complete.lua"), not_owner],
         &[
+            include_str!("lua/readers_first.lua"),
             next_fence,
             "local function queue(KEYS, ARGV)\n",
             pass_on,
@@ -66,6 +67,8 @@ static SCRIPTS: LazyLock<[(String, String); 13]> = LazyLock::new(|| {
 });
 
 impl Script {
+    pub(super) const COUNT: usize = 13;
+
     pub(super) fn code(self) -> &'static str {
         &SCRIPTS[self as usize].0
     }
@@ -81,25 +84,14 @@ pub(super) const OWNED_WITH_WAITERS: i64 = 2;
 /// The compare-and-delete commands of Valkey 9 and Redis 8.4, respectively.
 pub(super) const DELETES: [&str; 2] = ["DELIFEQ", "DELEX"];
 
-/// The scripts and commands that a server is known to have.
+/// The optional commands that a server is known to have.
 #[derive(Default)]
 pub(super) struct KnownCommands {
-    /// One bit for each script that the server has run.
-    scripts: AtomicU16,
     /// The 1-based position in [`DELETES`] of the command that the server supports, or 0 for neither.
     deletes: AtomicU8,
 }
 
 impl KnownCommands {
-    /// Returns whether the script is probably in the server's script cache.
-    pub(super) fn has(&self, script: Script) -> bool {
-        self.scripts.load(Ordering::Relaxed) & 1 << script as u8 != 0
-    }
-
-    pub(super) fn record_script(&self, script: Script) {
-        self.scripts.fetch_or(1 << script as u8, Ordering::Relaxed);
-    }
-
     /// Records which compare-and-delete commands the server supports.
     pub(super) fn record_deletes(&self, has_delifeq: bool, has_delex: bool) {
         let position = match (has_delifeq, has_delex) {

@@ -21,6 +21,7 @@ use tokio::{
 };
 
 use super::{
+    cutoffs::Cutoffs,
     keys::RedisKey,
     queue_entry::{READER_PERMITS, permits_in_entry},
 };
@@ -80,6 +81,7 @@ pub(super) struct Waiters {
     /// The holders that have begun their release after they [changed channels](Waiter::has_changed_channel).
     moved_holders: TtlCache<OwnerToken, ()>,
     release_unwanted: OnceLock<ReleaseUnwanted>,
+    pub(super) cutoffs: Cutoffs,
 }
 
 struct Waiter {

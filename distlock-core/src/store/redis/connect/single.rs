@@ -170,6 +170,7 @@ impl PerRuntimeConnection {
             grants_at,
             pool,
             channel,
+            scripts: Arc::default(),
             _follows_sentinels: self.route.on_switch(primary, discard.clone()),
             discard: Arc::new(discard),
         }))

@@ -35,6 +35,7 @@ use super::{
         errors::{classify, closed, closed_before_send, hung_up, is_error_reply},
         grant_delay::GrantsAt,
         script::millis,
+        sent_scripts::SentScripts,
         trust::{Trust, untrusted_reply},
     },
     Route,
@@ -56,6 +57,8 @@ pub(crate) struct Connection {
     pub(crate) pool: Option<Pool>,
     /// `None` if the connection cannot receive push messages.
     pub(crate) channel: Option<Arc<Channel>>,
+    /// Shared with the connections of the pool, which reach the same server.
+    pub(in super::super) scripts: Arc<SentScripts>,
     /// Discards this connection, so that the next operation on its runtime reconnects.
     pub(crate) discard: Arc<dyn Fn() + Send + Sync>,
     pub(super) _follows_sentinels: Option<SwitchListener>,
@@ -82,6 +85,7 @@ impl Connection {
             grants_at: None,
             pool: None,
             channel: None,
+            scripts: Arc::default(),
             discard: Arc::new(|| {}),
             _follows_sentinels: None,
         }
@@ -90,7 +94,8 @@ impl Connection {
     /// Wraps a connection from this connection's pool. If the pooled connection breaks, this one is discarded
     /// too.
     pub(crate) fn with_pooled(&self, pooled: MultiplexedConnection) -> Arc<Self> {
-        Arc::new(Self { discard: Arc::clone(&self.discard), ..Self::unmanaged(pooled) })
+        let (discard, scripts) = (Arc::clone(&self.discard), Arc::clone(&self.scripts));
+        Arc::new(Self { scripts, discard, ..Self::unmanaged(pooled) })
     }
 
     /// Replaces the connection, and discards the replies to all commands that are in flight on it.

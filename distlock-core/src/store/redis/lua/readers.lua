@@ -4,7 +4,11 @@
 -- A reader waits in the same queue as a writer, with 0 permits in its entry, and can be handed the lock like a writer. Its next
 -- request then opens the lock.
 --
--- next_fence.lua is prepended to this file, followed by queue.lua as the body of the function `queue(KEYS, ARGV)`.
+-- A writer that polls cannot be handed the lock. It keeps an entry without a channel in the queue, which holds later readers back.
+-- queue.lua treats that entry as dead.
+--
+-- readers_first.lua and next_fence.lua are prepended to this file, followed by queue.lua as the body of the function
+-- `queue(KEYS, ARGV)`.
 --
 -- KEYS
 --   1..5     As in queue.lua.
@@ -13,30 +17,85 @@
 --
 -- ARGV
 --   1    The action:
---          queue  Acquire or release. The other arguments are those of queue.lua, but a release carries no request.
---          leave  Release, and grant the lock to nobody. The same arguments follow.
---          renew  The owner and the TTL in ms follow.
+--          queue     Acquire or release. The other arguments are those of queue.lua, but a release carries no request.
+--          wait      Acquire for a reader that waits. In place of the releasing owner, the client passes a cutoff that the
+--                    reader is known to be ahead of, or ''.
+--          leave     Release, and grant the lock to nobody. The arguments are those of `queue`.
+--          renew     The owner and the TTL in ms follow.
+--          announce  Replace the entry of a polling writer. The old and the new entry follow, and each can be ''.
 --
--- Returns the same as queue.lua.
+-- Returns the same as queue.lua. For `wait`, a grant can also be {OK, cutoff, arrival}: no waiting writer arrived before
+-- `cutoff`, and the requester arrived at `arrival`. Both are in us on the server's clock.
 
-local LOCK, POLL_MARKER, QUEUE, READERS = 1, 2, 3, 6
-local NOT_OWNER, OK, POLLS = 0, 1, 3
-
--- The stand-in is a timestamp of 18 characters, followed by this. It has the form of an owner, so writers queue instead of polling.
-local STAND_IN = '-8000-000000000000 readers'
-
--- As in queue.lua.
-local SILENT_AFTER_US = 3600000
-
-local action, owner = ARGV[1], ARGV[2]
 local now = clock + 0
-local value = redis.call('GET', KEYS[LOCK]) or ''
-local is_open = string.sub(value, 19, 45) == STAND_IN .. ' '
 
 -- Lua would write a large number with an exponent.
 local function whole(number)
   return string.format('%.0f', number)
 end
+
+-- Returns the value of a lock that is opened now. With the microseconds, these readers have another holder id than the ones before
+-- them.
+local function new_stand_in()
+  local now_ms = math.floor(now / 1000)
+  return string.format('%08x-%04x-8%03x%s +', math.floor(now_ms / 65536), now_ms % 65536, now % 1000, STAND_IN)
+end
+
+-- This changes nothing, and is sent for three reasons: a replica rejects it, later writes succeed when the server is out of memory,
+-- and an ACL that denies it stops the script before anything has changed.
+redis.call('ZREM', KEYS[QUEUE], '')
+
+-- Remove the readers whose leases have expired.
+while is_open do
+  local expired = redis.call('ZRANGE', KEYS[READERS], '-inf', clock, 'BYSCORE', 'LIMIT', '0', '128')
+  if not expired[1] then
+    break
+  end
+  redis.call('ZREM', KEYS[READERS], unpack(expired))
+end
+
+-- Acquire while nobody waits ------------------------------------------------------------------------------------------
+
+local is_acquire = action == 'wait' or (action == 'queue' and not is_release)
+-- The poll marker stands for other libraries, which are not in the queue.
+local is_polled = is_acquire and redis.pcall('GET', KEYS[POLL_MARKER])
+local may_skip_queue = is_acquire and (is_open or value == '') and not is_polled and not ARGV[4]
+
+-- ZCARD would do, but an ACL that denies ZRANGE must fail the acquire, because the lease could not be released.
+if may_skip_queue and not redis.call('ZRANGE', KEYS[QUEUE], '0', '0')[1] then
+  local requester, ttl = string.match(ARGV[3], '^(%S+ %S+) %d+ (%d+)')
+  if not is_open then
+    -- A reader of an earlier stand-in must not become a holder again.
+    redis.call('DEL', KEYS[READERS])
+  end
+  redis.call('ZADD', KEYS[READERS], whole(now + ttl * 1000), requester)
+  local remaining_ms = ttl
+  if is_open then
+    local lock_ms = redis.call('PTTL', KEYS[LOCK])
+    if lock_ms < ttl + 0 then
+      redis.call('PEXPIRE', KEYS[LOCK], ttl)
+    else
+      remaining_ms = whole(lock_ms)
+    end
+  else
+    redis.call('SET', KEYS[LOCK], new_stand_in(), 'PX', ttl)
+  end
+  -- Also if the lock's expiry stays, because the set is new if the server has evicted it.
+  redis.call('PEXPIRE', KEYS[READERS], remaining_ms)
+  return OK
+end
+
+-- Functions of the other paths ----------------------------------------------------------------------------------------
+
+-- The owner, `waited`, the TTL, `permits` and the channel of a queue entry.
+local ENTRY = '^(%S+ %S+) (%d+) (%d+) %d+ (%d+) (.+)$'
+local NO_CHANNEL = '-'
+local PAGE = 32
+
+-- As in queue.lua.
+local SILENT_AFTER_US = 3600000
+-- A polling writer repeats its request at least every 250 ms. It does not remove its entry when it gives up.
+local POLLER_SILENT_AFTER_US = 1200000
 
 local function run_queue(releaser)
   return queue({unpack(KEYS, 1, READERS - 1)}, {releaser, unpack(ARGV, 3)})
@@ -61,40 +120,48 @@ local function extend(reader, ttl)
   return is_member and is_open and follow_longest_lease()
 end
 
--- Returns whether a live writer has been waiting since before `arrival`. With `wakes_readers`, the readers ahead of that writer are
--- notified, so that they all request the lock now.
-local function writer_is_ahead(arrival, wakes_readers)
-  local PAGE = 32
+local function is_live(queued_at, waited, channel)
+  local silent_for = math.abs(now - queued_at - waited)
+  if channel == NO_CHANNEL then
+    return silent_for < POLLER_SILENT_AFTER_US
+  end
+  return silent_for < SILENT_AFTER_US and (redis.pcall('PUBSUB', 'NUMSUB', channel)[2] or 0) > 0
+end
+
+-- Returns the *cutoff*, which is the arrival time of the first live writer or infinity, and whether that writer polls. The search
+-- ends with the first page that reaches past `arrival`, and the end of that page is then the cutoff.
+--
+-- With `wakes_readers`, the readers ahead of the cutoff are notified, so that they all request the lock now.
+local function find_cutoff(arrival, wakes_readers)
   local first = 0
-  repeat
+  while true do
     local entries = redis.call('ZRANGE', KEYS[QUEUE], first, first + PAGE - 1, 'WITHSCORES')
+    local queued_at
     for index = 1, #entries, 2 do
-      local queued_at = entries[index + 1] + 0
-      if queued_at > arrival then
-        return false
-      end
-      local waiter, waited, permits, channel = string.match(entries[index], '^(%S+ %S+) (%d+) %d+ %d+ (%d+) (.+)$')
+      queued_at = entries[index + 1] + 0
+      local waiter, waited, _, permits, channel = string.match(entries[index], ENTRY)
       if permits ~= '0' then
-        local is_recent = math.abs(now - queued_at - waited) < SILENT_AFTER_US
-        if is_recent and (redis.pcall('PUBSUB', 'NUMSUB', channel)[2] or 0) > 0 then
-          return true
+        if is_live(queued_at, waited, channel) then
+          return queued_at, channel == NO_CHANNEL
         end
       elseif wakes_readers then
         redis.pcall('PUBLISH', channel, 'wake ' .. waiter)
       end
     end
+    if #entries < 2 * PAGE then
+      return math.huge, false
+    elseif queued_at > arrival then
+      return queued_at, false
+    end
     first = first + PAGE
-  until #entries < 2 * PAGE
-  return false
+  end
 end
 
--- Remove the readers whose leases have expired. ZREM is sent even if there are none, for three reasons: a replica rejects it, later
--- writes succeed when the server is out of memory, and an ACL that denies it stops the script before anything has changed.
-local BATCH = 128
-repeat
-  local expired = redis.call('ZRANGE', KEYS[READERS], '-inf', clock, 'BYSCORE', 'LIMIT', 0, BATCH)
-  redis.call('ZREM', KEYS[READERS], '', unpack(expired))
-until #expired < BATCH
+local function remove_earlier_entries()
+  if ARGV[4] then
+    redis.call('ZREM', KEYS[QUEUE], unpack(ARGV, 4))
+  end
+end
 
 -- Renew ---------------------------------------------------------------------------------------------------------------
 
@@ -105,35 +172,57 @@ if action == 'renew' then
   return NOT_OWNER
 end
 
--- Release -------------------------------------------------------------------------------------------------------------
+-- Announce a polling writer -------------------------------------------------------------------------------------------
 
-local function remove_earlier_entries()
-  if ARGV[4] then
-    redis.call('ZREM', KEYS[QUEUE], unpack(ARGV, 4))
+if action == 'announce' then
+  local old_entry, entry = ARGV[2], ARGV[3]
+  -- Without hand-overs, nothing else removes the entries of polling writers that gave up.
+  local unwanted = {old_entry}
+  local entries = redis.call('ZRANGE', KEYS[QUEUE], 0, PAGE - 1, 'WITHSCORES')
+  for index = 1, #entries, 2 do
+    local _, waited, _, _, channel = string.match(entries[index], ENTRY)
+    if channel == NO_CHANNEL and not is_live(entries[index + 1], waited, channel) then
+      table.insert(unwanted, entries[index])
+    end
   end
+  redis.call('ZREM', KEYS[QUEUE], unpack(unwanted))
+
+  local _, waited = string.match(entry, ENTRY)
+  if waited then
+    redis.call('ZADD', KEYS[QUEUE], whole(now - waited), entry)
+    redis.call('PEXPIRE', KEYS[QUEUE], '10000')
+  end
+  return OK
 end
 
-if owner ~= '' then
+-- Release -------------------------------------------------------------------------------------------------------------
+
+if is_release then
   local was_reader = is_open and redis.call('ZREM', KEYS[READERS], owner) == 1
   if was_reader and follow_longest_lease() then
     remove_earlier_entries()
     return OK
   elseif action == 'queue' and was_reader then
-    -- The last reader releases on behalf of the stand-in, which hands the lock to the first waiter.
-    return run_queue(string.sub(value, 1, 18) .. STAND_IN)
+    local _, is_next_writer_polling = find_cutoff(0, false)
+    if not is_next_writer_polling then
+      -- The last reader releases on behalf of the stand-in, which hands the lock to the first waiter.
+      return run_queue(string.sub(value, 1, 18) .. STAND_IN)
+    end
+    -- A hand-over would skip that writer, so leave the lock free for it.
+    remove_earlier_entries()
   elseif action == 'queue' then
     -- The owner is waiting, or was handed the lock and has not opened it.
     return run_queue(owner)
-  elseif was_reader or string.sub(value, 1, #owner + 2) == owner .. ' +' then
-    redis.call('DEL', KEYS[LOCK])
-    return OK
+  elseif not was_reader and string.sub(value, 1, #owner + 2) ~= owner .. ' +' then
+    return NOT_OWNER
   end
-  return NOT_OWNER
+  redis.call('DEL', KEYS[LOCK])
+  return OK
 end
 
 -- Acquire -------------------------------------------------------------------------------------------------------------
 
-local requester, waited, ttl, channel = string.match(ARGV[3], '^(%S+ %S+) (%d+) (%d+) %d+ %d+ (.+)$')
+local requester, waited, ttl, _, channel = string.match(ARGV[3], ENTRY)
 
 -- The request was sent twice.
 if extend(requester, ttl) then
@@ -141,16 +230,28 @@ if extend(requester, ttl) then
   return OK
 end
 
+-- The time in flight makes a reader's arrival look later than it was, most of all at the end of a burst of requests. So a reader
+-- that the client knows to be ahead of a cutoff stays ahead of it.
+local arrival = math.min(now - waited, (tonumber(ARGV[2]) or math.huge) - 1)
+local cutoff, is_writer_polling
+
 if is_open then
-  -- A reader must not overtake a waiting writer. The poll marker stands for writers that are not in the queue.
-  if redis.pcall('GET', KEYS[POLL_MARKER]) or writer_is_ahead(now - waited, false) then
+  -- A reader must not overtake a waiting writer.
+  cutoff = find_cutoff(arrival, false)
+  if is_polled or cutoff <= arrival then
     return run_queue('')
   end
   remove_earlier_entries()
 else
-  -- queue.lua would grant an expired lock to a request that does not wait, and the readers that followed could keep it for long.
-  if value == '' and channel == '-' and writer_is_ahead(now, false) then
-    return POLLS
+  -- queue.lua would give a free lock to a reader that is not in the queue, and would skip a writer that polls. The readers that
+  -- followed could keep the lock for long.
+  if value == '' then
+    cutoff, is_writer_polling = find_cutoff(arrival, false)
+    if cutoff <= arrival and (channel == NO_CHANNEL or is_writer_polling) then
+      remove_earlier_entries()
+      -- Both replies make the client retry soon.
+      return channel == NO_CHANNEL and POLLS or WAITS
+    end
   end
   local reply = run_queue('')
   if reply ~= OK then
@@ -158,12 +259,13 @@ else
   end
   -- The requester now holds the lock alone, and opens it. A reader of an earlier stand-in must not become a holder again.
   redis.call('DEL', KEYS[READERS])
-  local now_ms = math.floor(now / 1000)
-  -- With the microseconds, these readers have another holder id than the ones before them.
-  local timestamp = string.format('%08x-%04x-8%03x', math.floor(now_ms / 65536), now_ms % 65536, now % 1000)
-  redis.call('SET', KEYS[LOCK], timestamp .. STAND_IN .. ' +', 'KEEPTTL')
-  writer_is_ahead(math.huge, true)
+  redis.call('SET', KEYS[LOCK], new_stand_in(), 'KEEPTTL')
+  cutoff = find_cutoff(math.huge, true)
 end
 redis.call('ZADD', KEYS[READERS], whole(now + ttl * 1000), requester)
 follow_longest_lease()
-return OK
+if action ~= 'wait' then
+  return OK
+end
+-- While there is a poll marker, no other reader can join.
+return {OK, is_polled and arrival or math.min(cutoff, now), now - waited}

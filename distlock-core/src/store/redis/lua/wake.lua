@@ -6,6 +6,9 @@ local QUEUE = 1
 
 for _, entry in ipairs(redis.call('ZRANGE', KEYS[QUEUE], '0', '-1')) do
   local waiter, channel = string.match(entry, '^(%S+ %S+) %d+ %d+ %d+ %d+ (.+)$')
-  redis.call('PUBLISH', channel, 'wake ' .. waiter)
+  -- A writer that polls has no channel (see readers.lua).
+  if channel ~= '-' then
+    redis.call('PUBLISH', channel, 'wake ' .. waiter)
+  end
 end
 return 1
