@@ -244,10 +244,23 @@ impl KeyOp {
         // Fall back to polling. If the owner was queued before, it may already hold the lock through a
         // hand-over of unknown age, so a grant must be confirmed.
         let Some(entries) = self.waiters().fall_back_to_polling(&args.owner) else {
-            return self.take_any(args, Vec::new()).await;
+            return Box::pin(self.poll(args, Vec::new(), since)).await;
         };
-        let reply = self.take_any(args, entries).await?;
+        let reply = Box::pin(self.poll(args, entries, since)).await?;
         Box::pin(self.clone().confirm(args, reply)).await
+    }
+
+    /// Acquires for a waiter that cannot be notified. Readers and writers still keep their order.
+    async fn poll(&self, args: AcquireArgs, old_entries: Vec<String>, since: Instant) -> Result<Acquired> {
+        let entry = || self.entry(args, since.elapsed(), NO_CHANNEL);
+        if self.key.is_shared() {
+            return Ok(self.request_as_waiter(&entry(), old_entries, since).await?.1);
+        }
+        let reply = self.take_any(args, old_entries).await?;
+        if self.key.is_exclusive() {
+            self.announce_writer(&reply, since, entry).await;
+        }
+        Ok(reply)
     }
 
     async fn enqueue(&self, args: AcquireArgs, since: Instant, channel: &Channel) -> Result<Acquired> {
@@ -259,7 +272,7 @@ impl KeyOp {
         // Both share one round trip, and the server processes the subscription first.
         let (subscribed, reply) = join(
             channel.subscribe(&mut &*self.connection, self.lock()),
-            self.request(owner, &entry, old_entries),
+            self.request_as_waiter(owner, &entry, old_entries, since),
         )
         .await;
         let (status, reply) = reply?;
@@ -457,13 +470,28 @@ impl KeyOp {
             && !self.key.counts_free_permits()
             && self.store.seen.permits.is_in_first_request(owner)
             && let Some(reply) = pinned(|| self.request_from_set(entry)).await?
-            && let Some((status, reply)) = self.parse_queue_reply(&reply)?
+            && let Some((status, reply)) = self.read_queue_reply(&reply)?
             // A refusal relies on the full marker, which a release without the queue does not delete.
             && (matches!(status, QueueStatus::Granted) || self.has_queue())
         {
             return Ok((status, reply));
         }
         self.run_queue(true, ("", entry, old_entries)).await?.ok_or_else(|| nonsense(UNEXPECTED_REPLY))
+    }
+
+    /// Like [`request`](Self::request), for an owner that has waited since `since`.
+    async fn request_as_waiter(
+        &self,
+        owner: &OwnerToken,
+        entry: &str,
+        old_entries: Vec<String>,
+        since: Instant,
+    ) -> Result<(QueueStatus, Acquired)> {
+        if !self.key.is_shared() {
+            return self.request(owner, entry, old_entries).await;
+        }
+        let reply = self.wait_as_reader(entry, old_entries, since).await?;
+        self.read_queue_reply(&reply)?.ok_or_else(|| nonsense(UNEXPECTED_REPLY))
     }
 
     /// Runs the queue script for a release. Returns `None` if there was nothing to release.
@@ -486,10 +514,10 @@ impl KeyOp {
         } else {
             self.script(Script::Queue, &RedisKey::queue_keys(&self.key), args).await?
         };
-        self.parse_queue_reply(&reply)
+        self.read_queue_reply(&reply)
     }
 
-    fn parse_queue_reply(&self, reply: &Value) -> Result<Option<(QueueStatus, Acquired)>> {
+    fn read_queue_reply(&self, reply: &Value) -> Result<Option<(QueueStatus, Acquired)>> {
         let status = |code| match code {
             WAITS => QueueStatus::Queued,
             POLLS => QueueStatus::Polling,
