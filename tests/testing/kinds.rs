@@ -55,3 +55,31 @@ async fn a_leader_that_has_lost_its_lock_has_a_second_term() {
     assert_eq!(terms, 2);
     locks.assert_released("scheduler").await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_large_semaphore_can_be_busy_lost_and_released() {
+    let locks = TestLocks::new();
+    let provider = locks.manager().lock("provider").permits(10_000);
+    let mut guards = Vec::new();
+    for _ in 0..300 {
+        guards.push(provider.clone().acquire().await.unwrap());
+    }
+    assert_eq!(locks.held().len(), 300);
+
+    locks.busy("provider");
+    assert!(provider.clone().try_acquire().await.unwrap().is_none());
+    let holders = locks.manager().inspect_all("provider").await.unwrap();
+    assert_eq!((holders.len(), holders[0].id()), (300, None));
+    locks.free("provider");
+
+    // Only a permit above 64 is left.
+    let last = guards.pop().unwrap();
+    for guard in guards {
+        guard.release().await.unwrap();
+    }
+    assert_eq!((last.permit(), locks.held()), (299, vec!["provider".to_owned()]));
+    locks.lose("provider", LostReason::Expired);
+    assert!(!last.is_held());
+    drop(last);
+    locks.assert_released("provider").await;
+}

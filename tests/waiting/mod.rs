@@ -22,6 +22,7 @@ mod foreign_libraries;
 mod free_permits;
 mod hand_over;
 mod in_memory;
+mod in_memory_crowds;
 mod lapsed_keys;
 mod local_hand_over;
 mod order;

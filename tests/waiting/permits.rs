@@ -337,7 +337,7 @@ async fn what_does_not_go_with_permits_is_refused_with_the_reason() {
     let (locks, _) = rivals();
     for (refused, reason) in [
         (permits(&quorum, 2), "does not support semaphores"),
-        (permits(&locks, 65), "is 65, but a semaphore has between 1 and 64"),
+        (permits(&locks, 10_001), "is 10001, but a semaphore has at most 10,000 permits"),
         (permits(&locks, 2).fenced(), "newer fencing token"),
         (permits(&locks, 2).fair(false), "FIFO order"),
     ] {

@@ -1,10 +1,13 @@
 //! The state of one key in the in-memory store, and the operations on it.
 
-use std::{mem, sync::Arc, time::Duration};
+use std::{cell::LazyCell, sync::Arc, time::Duration};
 
 use tokio::{sync::Notify, time::Instant};
 
-use super::queue::{ENTRY_TTL, Permits, Queue};
+use super::{
+    leases::{FreePermits, Lease, Leases},
+    queue::{ENTRY_TTL, Queue},
+};
 use crate::{
     store::{Acquired, Done, HandOver, Hint, HintFuture, NextWaiter, cache::SweptMap},
     types::{
@@ -12,7 +15,7 @@ use crate::{
         error::StoreErrorKind,
         holder::{Holder, HolderId},
         key::Key,
-        limits::{DEFAULT_TTL, MAX_PERMITS},
+        limits::DEFAULT_TTL,
         token::{FencingToken, OwnerToken},
     },
 };
@@ -20,8 +23,7 @@ use crate::{
 /// Everything that is stored for one key.
 #[derive(Default)]
 pub(super) struct Entry {
-    /// One lease for each held permit, or for each reader. Readers share permit 0.
-    pub(super) leases: Vec<Lease>,
+    pub(super) leases: Leases,
     pub(super) done: Option<DoneRecord>,
     /// Holders whose lock was broken, and the time until which each is barred from renewing or restoring its
     /// lease.
@@ -40,28 +42,6 @@ pub(crate) enum Fault {
     Busy,
     /// Every operation on the key fails.
     Fails(StoreErrorKind),
-}
-
-pub(super) struct Lease {
-    pub(super) permit: usize,
-    pub(super) owner: OwnerToken,
-    pub(super) expires: Instant,
-    /// The fencing token, if one was requested. It serves as the key's fencing counter while the lease lasts.
-    pub(super) fence: Option<FencingToken>,
-    /// For a reader's lease, the reader that was first. It identifies the readers as one holder.
-    pub(super) first_reader: Option<OwnerToken>,
-    /// Whether the lease was granted through a hint, which the owner may have missed.
-    is_handed_over: bool,
-}
-
-impl Lease {
-    /// Returns the lease's holder, without its remaining time.
-    pub(super) fn holder(&self, key: &str) -> Holder {
-        match &self.first_reader {
-            Some(first) => Holder::of_readers(key, first.into(), first.drawn_at()),
-            None => Holder::new(key, &self.owner),
-        }
-    }
 }
 
 /// A key's completion record.
@@ -97,10 +77,12 @@ pub(super) const MIN_TOMBSTONE_TTL: Duration = Duration::from_secs(60);
 impl Entry {
     /// Removes everything that has expired. Returns whether the entry is now empty.
     pub(super) fn remove_expired(&mut self, now: Instant) -> bool {
-        self.leases.retain(|lease| lease.expires > now);
+        self.leases.remove_expired(now);
         self.tombstones.retain(|(_, until)| *until > now);
         self.done.take_if(|done| done.until <= now);
-        self.queue.expire(self.held(), now);
+        if !self.queue.is_empty() {
+            self.queue.expire(FreePermits::new(&self.leases, self.fault.is_some()), now);
+        }
         self.leases.is_empty()
             && self.queue.is_empty()
             && self.tombstones.is_empty()
@@ -108,32 +90,45 @@ impl Entry {
             && self.fault.is_none()
     }
 
-    /// Returns the permits that are held. During a fault, no permit is free.
-    fn held(&self) -> Permits {
-        if self.fault.is_some() {
-            return Permits::ALL;
-        }
-        self.leases.iter().fold(Permits::default(), |held, lease| held.with(lease.permit))
+    /// Returns the permits that are not held. During a fault, no permit is free.
+    fn free_permits(&self) -> FreePermits<'_> {
+        FreePermits::new(&self.leases, self.fault.is_some())
     }
 
     /// Returns when the next lease or queue entry expires.
     pub(super) fn next_expiry(&self) -> Option<Instant> {
-        self.leases.iter().map(|lease| lease.expires).chain(self.queue.next_expiry()).min()
+        let lease = self.leases.next_expiry().map(|(expires, _)| expires);
+        lease.into_iter().chain(self.queue.next_expiry()).min()
     }
 
     /// Ends a pending hint of the owner. A permit that was promised to the owner goes to the next waiter.
     pub(super) fn stop_listening(&mut self, owner: &OwnerToken) {
         self.queue.stop_listening(owner);
-        if self.queue.get(owner).is_some_and(|waiter| self.held().first_missing(waiter.permits).is_some()) {
+        if self.queue.get(owner).is_some_and(|waiter| self.free_permits().first(waiter.permits).is_some()) {
             self.queue.wake();
         }
     }
 
-    /// Removes and returns the first lease that matches `predicate`, and wakes the waiters.
-    pub(super) fn free(&mut self, predicate: impl Fn(&Lease) -> bool) -> Option<Lease> {
-        let index = self.leases.iter().position(predicate)?;
-        self.wake_waiters();
-        Some(self.leases.remove(index))
+    /// Removes the owner's lease, and wakes the waiters. Returns whether there was a lease.
+    pub(super) fn free(&mut self, owner: &OwnerToken) -> bool {
+        let was_held = self.leases.remove(owner).is_some();
+        if was_held {
+            self.wake_waiters();
+        }
+        was_held
+    }
+
+    /// Removes the lease with this id, or the leases of all readers. `permit` is where to look first. Returns when
+    /// the last of them would have expired.
+    pub(super) fn free_holder(&mut self, id: HolderId, permit: usize) -> Option<Instant> {
+        let mut candidates = self.leases.of_permit(permit).into_iter().chain(self.leases.iter());
+        let permit = candidates.find(|lease| lease.holder("").id() == Some(id))?.permit;
+        drop(candidates);
+        let expires = self.leases.of_permit(permit)?.expires;
+        while let Some(owner) = self.leases.of_permit(permit).map(|lease| lease.owner) {
+            self.free(&owner);
+        }
+        Some(expires)
     }
 
     /// Deletes the completion record if it has this id. Returns whether it did.
@@ -182,25 +177,24 @@ impl Transaction<'_> {
         if self.entry.fault == Some(Fault::Busy) {
             return Acquired::busy(Some(DEFAULT_TTL));
         }
-        if let Some(lease) = self.entry.leases.iter_mut().find(|lease| lease.owner == owner) {
-            if lease.is_handed_over {
-                // The owner counts its lease from this request.
-                lease.expires = self.now + ttl;
-            }
+        if let Some(lease) = self.entry.leases.get(&owner) {
             let granted = Acquired::Granted {
                 fence: lease.fence,
                 permit: lease.permit,
                 free_permits: None,
                 grant: None,
             };
+            if lease.is_handed_over {
+                // The owner counts its lease from this request.
+                self.entry.leases.update(&owner, |lease| lease.expires = self.now + ttl);
+            }
             self.leave_queue(owner);
             return granted;
         }
         let Some(permit) = self.permit_for(owner) else { return self.busy() };
         let fence = fenced.then(|| self.fences.next_token(proposal));
         self.grant(permit, owner, ttl, fence);
-        let free =
-            self.entry.queue.unavailable_to(&owner, self.entry.held()).count_missing(self.key.permits());
+        let free = self.available_to(&owner).count(self.key.permits());
         Acquired::Granted { fence, permit, free_permits: Some(free), grant: None }
     }
 
@@ -210,14 +204,14 @@ impl Transaction<'_> {
         let permit = self.permit_for(owner)?;
         let fence = fenced.then(|| self.fences.next_token(None));
         self.grant(permit, owner, ttl, fence);
-        self.entry.leases.last_mut()?.is_handed_over = true;
+        self.entry.leases.update(&owner, |lease| lease.is_handed_over = true);
         Some(HandOver { fence, permit, ..HandOver::new(since, ttl) })
     }
 
     /// Returns `Busy` with the holder, or else with the waiter to which the key is promised.
     fn busy(&self) -> Acquired {
         let name = self.key.name();
-        let (holder, remaining) = match (self.longest_lease(0), self.entry.queue.first()) {
+        let (holder, remaining) = match (self.lease(0), self.entry.queue.first()) {
             (Some(lease), _) => (lease.holder(name), lease.expires - self.now),
             (None, Some(waiter)) => (Holder::new(name, &waiter.request.owner), waiter.request.ttl),
             (None, None) => return Acquired::busy(None),
@@ -253,7 +247,7 @@ impl Transaction<'_> {
             self.fences.raise(fence);
         }
         let first_reader = self.lease(0).and_then(|lease| lease.first_reader).unwrap_or(owner);
-        self.entry.leases.push(Lease {
+        self.entry.leases.insert(Lease {
             first_reader: self.key.is_shared().then_some(first_reader),
             permit,
             owner,
@@ -269,8 +263,8 @@ impl Transaction<'_> {
         if self.is_broken(owner) {
             return false;
         }
-        let Some(lease) = self.lease_of(owner) else { return false };
-        let previous = mem::replace(&mut lease.expires, now + ttl);
+        let Some(previous) = self.lease_of(owner).map(|lease| lease.expires) else { return false };
+        self.entry.leases.update(&owner, |lease| lease.expires = now + ttl);
         if now + ttl < previous {
             // Waiters sleep until the lease expires, which is now earlier.
             self.entry.queue.wake();
@@ -286,12 +280,12 @@ impl Transaction<'_> {
     /// Returns the holder of a permit. For permit 0, it includes the number of waiters, and falls back to the
     /// completion record if the permit is free.
     pub(super) fn holder(&self, permit: usize) -> Option<Holder> {
-        let Some(lease) = self.longest_lease(permit) else {
+        let Some(lease) = self.lease(permit) else {
             return if permit == 0 { Some(self.done()?.holder) } else { None };
         };
         let waiters = if permit == 0 { self.entry.queue.waiting() as u64 } else { 0 };
         let first_waiter = self.entry.queue.first().filter(|waiter| permit == 0 && !waiter.is_reader);
-        let readers = self.entry.leases.iter().filter(|lease| lease.first_reader.is_some()).count() as u64;
+        let readers = self.entry.leases.readers() as u64;
         let holder = lease
             .holder(self.key.name())
             .with_permit(permit)
@@ -300,12 +294,16 @@ impl Transaction<'_> {
         Some(holder.with_remaining(Some(lease.expires - self.now)).with_waiters(Some(waiters)))
     }
 
+    /// Returns the [`holder`](Self::holder) of each permit, in order.
     pub(super) fn holders(&self) -> Vec<Holder> {
-        (0..MAX_PERMITS).filter_map(|permit| self.holder(permit)).collect()
+        let others = self.entry.leases.iter().map(|lease| lease.permit).filter(|permit| *permit > 0);
+        [0].into_iter().chain(others).filter_map(|permit| self.holder(permit)).collect()
     }
 
     pub(super) fn is_broken(&self, owner: OwnerToken) -> bool {
-        self.entry.tombstones.iter().any(|(holder, _)| *holder == HolderId::from(&owner))
+        // The id is a hash, so only compute it if there is a tombstone.
+        let id = LazyCell::new(|| HolderId::from(&owner));
+        self.entry.tombstones.iter().any(|(holder, _)| *holder == *id)
     }
 
     /// Returns the first permit that is neither held nor promised to a waiter ahead of the owner.
@@ -315,20 +313,20 @@ impl Transaction<'_> {
                 self.entry.fault.is_none() && self.lease(0).is_none_or(|lease| lease.first_reader.is_some());
             return (is_open && !self.entry.queue.has_writer_ahead_of(&owner)).then_some(0);
         }
-        self.entry.queue.unavailable_to(&owner, self.entry.held()).first_missing(self.key.permits())
+        self.available_to(&owner).first(self.key.permits())
     }
 
-    pub(super) fn lease(&self, permit: usize) -> Option<&Lease> {
-        self.entry.leases.iter().find(|lease| lease.permit == permit)
+    fn available_to(&self, owner: &OwnerToken) -> FreePermits<'_> {
+        self.entry.queue.available_to(owner, self.entry.free_permits())
     }
 
     /// Returns the permit's lease, or the lease of the reader that expires last.
-    fn longest_lease(&self, permit: usize) -> Option<&Lease> {
-        self.entry.leases.iter().filter(|lease| lease.permit == permit).max_by_key(|lease| lease.expires)
+    pub(super) fn lease(&self, permit: usize) -> Option<&Lease> {
+        self.entry.leases.of_permit(permit)
     }
 
     /// Returns the lease on the permit that the key specifies, if it belongs to `owner`.
-    pub(super) fn lease_of(&mut self, owner: OwnerToken) -> Option<&mut Lease> {
-        self.entry.leases.iter_mut().find(|lease| lease.permit == self.key.permit() && lease.owner == owner)
+    pub(super) fn lease_of(&self, owner: OwnerToken) -> Option<&Lease> {
+        self.entry.leases.get(&owner).filter(|lease| lease.permit == self.key.permit())
     }
 }

@@ -1,6 +1,6 @@
 //! The in-memory store. Leases expire by tokio's clock, so tests can pause time.
 //!
-//! - [`entry`] has the state of one key, and [`queue`] has its waiters.
+//! - [`entry`] has the state of one key, with its [`leases`] and its [`queue`] of waiters.
 //! - [`hint`] lets a waiter sleep until its turn.
 
 use std::{future::pending, sync::Arc, time::Duration};
@@ -17,7 +17,7 @@ use crate::{
         error::StoreError,
         holder::{Holder, HolderId},
         key::Key,
-        limits::DEFAULT_TTL,
+        limits::{DEFAULT_TTL, MAX_BUILT_IN_PERMITS},
         token::{FencingToken, OwnerToken},
     },
     util::sync::Mutex,
@@ -25,11 +25,12 @@ use crate::{
 
 mod entry;
 mod hint;
+mod leases;
 mod queue;
 pub(super) mod url;
 
 pub(crate) use entry::Fault;
-use entry::{DoneRecord, Entry, Fences, Lease, MIN_TOMBSTONE_TTL, Transaction};
+use entry::{DoneRecord, Entry, Fences, MIN_TOMBSTONE_TTL, Transaction};
 use hint::Listener;
 
 /// A store that keeps leases in this process's memory, for tests, examples and single-process programs.
@@ -154,9 +155,19 @@ impl MemoryStore {
     }
 }
 
+/// Returns the holder that [`Fault::Busy`] simulates.
+fn simulated_holder(key: &Key) -> Holder {
+    Holder::unknown(key.name()).with_remaining(Some(DEFAULT_TTL))
+}
+
 impl Store for MemoryStore {
     fn capabilities(&self) -> Capabilities {
-        Capabilities { permits: true, shared: true, ..Capabilities::default() }
+        Capabilities {
+            permits: true,
+            max_permits: MAX_BUILT_IN_PERMITS,
+            shared: true,
+            ..Capabilities::default()
+        }
     }
 
     fn acquire(&self, key: &Key, &owner: &OwnerToken, ttl: Duration, fenced: bool) -> StoreFuture<Acquired> {
@@ -175,9 +186,10 @@ impl Store for MemoryStore {
 
     fn raise_fence(&self, key: &Key, &owner: &OwnerToken, fence: FencingToken) -> StoreFuture<bool> {
         self.execute(key, move |txn| {
-            let lease = txn.lease_of(owner).filter(|lease| lease.fence <= Some(fence));
-            let Some(lease) = lease else { return false };
-            lease.fence = Some(fence);
+            if txn.lease_of(owner).is_none_or(|lease| lease.fence > Some(fence)) {
+                return false;
+            }
+            txn.entry.leases.update(&owner, |lease| lease.fence = Some(fence));
             txn.fences.raise(fence);
             true
         })
@@ -195,7 +207,7 @@ impl Store for MemoryStore {
             if let Some(lease) = txn.lease(permit) {
                 return lease.owner == owner;
             }
-            if txn.is_broken(owner) {
+            if txn.is_broken(owner) || txn.entry.leases.get(&owner).is_some() {
                 return false;
             }
             txn.grant(permit, owner, rest_of_ttl, fence);
@@ -210,7 +222,7 @@ impl Store for MemoryStore {
     fn release(&self, key: &Key, &owner: &OwnerToken) -> StoreFuture<bool> {
         self.execute(key, move |txn| {
             let was_queued = txn.leave_queue(owner);
-            txn.entry.free(|lease| lease.owner == owner).is_some() || was_queued
+            txn.entry.free(&owner) || was_queued
         })
     }
 
@@ -244,8 +256,19 @@ impl Store for MemoryStore {
 
     fn inspect(&self, key: &Key) -> StoreFuture<Option<Holder>> {
         self.execute(key, |txn| match (txn.entry.fault, txn.key.permit()) {
-            (Some(Fault::Busy), 0) => Some(Holder::unknown(txn.key.name()).with_remaining(Some(DEFAULT_TTL))),
+            (Some(Fault::Busy), 0) => Some(simulated_holder(txn.key)),
             (_, permit) => txn.holder(permit),
+        })
+    }
+
+    fn inspect_all(&self, key: &Key) -> StoreFuture<Vec<Holder>> {
+        self.execute(key, |txn| {
+            let mut holders = txn.holders();
+            if txn.entry.fault == Some(Fault::Busy) {
+                holders.retain(|holder| holder.permit > 0);
+                holders.insert(0, simulated_holder(txn.key));
+            }
+            holders
         })
     }
 
@@ -265,20 +288,16 @@ impl Store for MemoryStore {
     }
 
     fn break_lock(&self, key: &Key, holder: HolderId) -> StoreFuture<bool> {
-        self.execute(key, move |Transaction { entry, now, .. }| {
+        self.execute(key, move |Transaction { key, entry, now, .. }| {
             if entry.fault == Some(Fault::Busy) {
                 return false;
             }
             if entry.forget(holder) {
                 return true;
             }
-            let is_holder = |lease: &Lease| lease.holder("").id() == Some(holder);
-            let lease = entry.free(is_holder);
-            // The other readers.
-            entry.leases.retain(|lease| !is_holder(lease));
-            let lease_expires = lease.as_ref().map_or(*now, |lease| lease.expires);
-            entry.tombstones.push((holder, lease_expires.max(*now + MIN_TOMBSTONE_TTL)));
-            lease.is_some()
+            let expires = entry.free_holder(holder, key.permit());
+            entry.tombstones.push((holder, expires.unwrap_or(*now).max(*now + MIN_TOMBSTONE_TTL)));
+            expires.is_some()
         })
     }
 
@@ -311,7 +330,7 @@ impl Store for MemoryStore {
 
     fn release_and_hand_over(&self, key: &Key, &owner: &OwnerToken, next: NextWaiter) -> StoreFuture<bool> {
         self.execute(key, move |txn| {
-            let was_holder = txn.entry.free(|lease| lease.owner == owner).is_some();
+            let was_holder = txn.entry.free(&owner);
             if was_holder {
                 txn.join_queue(next);
             } else {

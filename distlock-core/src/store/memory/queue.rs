@@ -12,6 +12,7 @@ use tokio::{
     time::Instant,
 };
 
+use super::leases::FreePermits;
 use crate::{
     store::NextWaiter,
     types::{key::Key, token::OwnerToken},
@@ -20,28 +21,6 @@ use crate::{
 
 /// How long a waiter stays in the queue after its latest request. Redis skips a waiter after the same time.
 pub(super) const ENTRY_TTL: Duration = Duration::from_millis(3600);
-
-/// A set of a key's permits, with one bit for each.
-#[derive(Clone, Copy, Default)]
-pub(super) struct Permits(u64);
-
-impl Permits {
-    pub(super) const ALL: Self = Self(u64::MAX);
-
-    pub(super) fn with(self, permit: usize) -> Self {
-        Self(self.0 | (1 << permit))
-    }
-
-    /// Returns how many of the first `count` permits are not in the set.
-    pub(super) fn count_missing(self, count: usize) -> usize {
-        (0..count).filter(|permit| self.0 & (1 << permit) == 0).count()
-    }
-
-    /// Returns the lowest of the first `count` permits that is not in the set.
-    pub(super) fn first_missing(self, count: usize) -> Option<usize> {
-        Some(self.0.trailing_ones() as usize).filter(|permit| *permit < count)
-    }
-}
 
 #[derive(Default)]
 pub(super) struct Queue {
@@ -149,14 +128,15 @@ impl Queue {
         }
     }
 
-    /// Returns the permits that are `held` or promised to waiters ahead of `owner`. An owner that is not
+    /// Returns the `free` permits that are not promised to waiters ahead of `owner`. An owner that is not
     /// queued is behind all waiters.
-    pub(super) fn unavailable_to(&self, owner: &OwnerToken, held: Permits) -> Permits {
-        let ahead = self.waiters.iter().take_while(|waiter| waiter.request.owner != *owner);
-        ahead.fold(held, |taken, waiter| match taken.first_missing(waiter.permits) {
-            Some(permit) if waiter.is_active(&self.listeners) => taken.with(permit),
-            _ => taken,
-        })
+    pub(super) fn available_to<'a>(&self, owner: &OwnerToken, mut free: FreePermits<'a>) -> FreePermits<'a> {
+        for waiter in self.waiters.iter().take_while(|waiter| waiter.request.owner != *owner) {
+            if waiter.is_active(&self.listeners) {
+                free.promise(waiter.permits);
+            }
+        }
+        free
     }
 
     /// Returns whether a waiter that is not a reader is ahead of `owner`.
@@ -172,14 +152,11 @@ impl Queue {
 
     /// Removes the entries that have expired. A waiter that is promised a permit has at most its TTL to take it, so a
     /// stalled waiter blocks the key no longer than its lease would.
-    pub(super) fn expire(&mut self, held: Permits, now: Instant) {
+    pub(super) fn expire(&mut self, mut free: FreePermits, now: Instant) {
         self.waiters.retain(|waiter| waiter.expires > now);
-        let mut taken = held;
         for waiter in &mut self.waiters {
-            if let Some(permit) = taken.first_missing(waiter.permits)
-                && waiter.is_active(&self.listeners)
-            {
-                taken = taken.with(permit);
+            if free.first(waiter.permits).is_some() && waiter.is_active(&self.listeners) {
+                free.promise(waiter.permits);
                 waiter.expires = waiter.expires.min(now + waiter.request.ttl);
             }
         }
@@ -203,7 +180,7 @@ impl Queue {
         self.wake();
     }
 
-    /// Returns true once after each [`make_all_retry`](Self::make_all_ask) that found the owner queued.
+    /// Returns true once after each [`make_all_retry`](Self::make_all_retry) that found the owner queued.
     pub(super) fn take_must_retry(&mut self, owner: &OwnerToken) -> bool {
         self.get_mut(owner).is_some_and(|waiter| mem::take(&mut waiter.must_retry))
     }
