@@ -3,7 +3,7 @@
 //! The modules, from the top down:
 //! - [`url`] parses a URL and creates its store.
 //! - [`cluster`] combines one of these stores per primary into a store for Redis Cluster.
-//! - [`queue`] acquires and releases a key, using the server-side wait queue if the key is contended.
+//! - [`queue`] acquires a key and [`release`] releases it, using the server-side wait queue if the key is contended.
 //!   [`commands`] has the lease commands that do not use the queue, and [`holders`] inspects, lists and
 //!   force-unlocks keys. [`once`] combines the steps of a call with `once`, and [`readers`] has the
 //!   operations of a call with `shared`.
@@ -222,6 +222,7 @@ mod permits;
 mod queue;
 mod queue_entry;
 mod readers;
+mod release;
 mod script;
 mod sent_scripts;
 pub(crate) mod settings;
@@ -247,7 +248,7 @@ use holders::Records;
 use key_op::{Inner, KeyOp, Seen, SendMode};
 use keys::KEY_PERMITS;
 pub use keys::names_on_server;
-use queue::ReleaseMode;
+use release::ReleaseMode;
 #[cfg(feature = "tls")]
 pub use tls::Tls;
 use waiters::Waiters;

@@ -25,7 +25,7 @@ use super::{
     connect::endpoint::Endpoint,
     key_op::KeyOp,
     keys::{KEY_PERMITS, slot_of},
-    queue::ReleaseMode,
+    release::ReleaseMode,
     waiters::Waiters,
     with_failover_retry_window,
 };
