@@ -16,6 +16,7 @@ mod cover;
 mod database;
 mod done;
 mod incidents;
+mod large_semaphores;
 mod lost_commits;
 mod notifications;
 mod open_transactions;

@@ -148,7 +148,7 @@ impl Backlog {
     }
 
     /// Takes back the jobs of the latest batch that the server has not run: those that are `blocked`, and those that
-    /// were `postponed` to keep the reply small.
+    /// were `postponed` to keep the batch short.
     pub(super) fn put_back(&mut self, blocked: Vec<Job>, postponed: Vec<Job>, now: Instant) {
         let queue = match self.latest {
             Queue::Renewals => &mut self.renewals,

@@ -74,7 +74,7 @@ impl Load {
     /// Updates the leases after a reply. Returns whether the operation has granted or renewed a lease.
     pub(super) fn on_reply(&mut self, operation: &Operation, reply: &Reply, now: Instant) -> bool {
         let is_held = match operation.action {
-            Action::Acquire | Action::AcquireUnlessDone if reply.is_grant() => true,
+            action if action.is_acquire() && reply.is_grant() => true,
             Action::Renew => reply.yes_or_no().unwrap_or(false),
             _ if operation.ends_lease() => false,
             _ => return false,

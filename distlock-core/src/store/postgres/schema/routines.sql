@@ -54,8 +54,99 @@ BEGIN
   RETURNING fence INTO token;
 END $$;
 
--- Acquires a permit of the key. `waited_us` is how long the caller has waited, or NULL if it does not wait.
--- `reader_row` is the negative number of a reader, or NULL for any other caller.
+-- Acquires a permit of a semaphore with more than 64 permits, without reading all of its leases. It tries 32 numbers from
+-- 64 upwards, which leaves the lower ones to small semaphores and to version 1 for as long as possible.
+--
+-- Replies as `take_permit_@` does to a grant, or with NULL if that routine has to decide. The number of free permits
+-- is an estimate, which is only good enough for admitting more waiters.
+CREATE OR REPLACE FUNCTION distlock.guess_permit_@(
+  key_id bytea, lock_key bytea, caller text, moment timestamptz, lease_ms bigint, permit_count bigint, waited_us bigint
+) RETURNS text
+LANGUAGE plpgsql AS $$
+DECLARE
+  -- An owner always gets the same numbers, so a repeated request finds its lease.
+  guesses constant bigint[] := ARRAY(
+    SELECT DISTINCT 64 + abs(hashtextextended(caller, seed) % (permit_count - 64)) FROM generate_series(1, 32) AS seed
+  );
+  free bigint[] := guesses;
+  expired bigint[];
+  lease record;
+  arrival timestamptz;
+  ahead int;
+  was_queued boolean;
+  new_grant constant uuid := gen_random_uuid();
+BEGIN
+  -- The first holder of a free key has permit 0.
+  FOR lease IN SELECT permit, owner, expires_at FROM distlock.leases WHERE id = key_id AND permit = ANY (guesses || 0::bigint) LOOP
+    IF lease.owner = caller THEN
+      RETURN NULL;
+    ELSIF lease.expires_at > moment THEN
+      free := array_remove(free, lease.permit);
+    ELSE
+      expired := expired || lease.permit;
+    END IF;
+  END LOOP;
+
+  SELECT waiting_since INTO arrival FROM distlock.waiters WHERE id = key_id AND owner = caller;
+  was_queued := FOUND;
+  arrival := coalesce(arrival, moment - coalesce(waited_us, 0) * interval '1 us');
+  SELECT count(*) INTO ahead FROM distlock.waiters
+  WHERE id = key_id AND expires_at > moment AND permits > 64 AND (waiting_since, owner) < (arrival, caller);
+  -- A caller that does not wait needs the exact number of free permits, because one entry can stand for many waiters.
+  IF cardinality(free) <= ahead OR (ahead > 0 AND waited_us IS NULL) THEN
+    RETURN NULL;
+  ELSIF free[1] = ANY (expired) THEN
+    IF NOT distlock.vacate_@(key_id, free[1], moment) THEN
+      RETURN NULL;
+    END IF;
+  END IF;
+
+  IF was_queued THEN
+    DELETE FROM distlock.waiters WHERE id = key_id AND owner = caller;
+  END IF;
+  INSERT INTO distlock.leases (acquired_at, expires_at, ttl_ms, grant_id, permit, is_released, was_queued, id, key, owner)
+  VALUES (
+    moment, moment + lease_ms * interval '1 ms', lease_ms, new_grant, free[1], false, was_queued, key_id, lock_key, caller
+  );
+  RETURN format(
+    'granted %s %s %s', free[1],
+    CASE WHEN waited_us IS NOT NULL THEN (cardinality(free) - 1) * (permit_count - 64) / cardinality(guesses) END,
+    new_grant
+  );
+END $$;
+
+-- Sums up the leases of the permits from 64 to below `permit_count`, and finds the lowest of those that has no lease.
+CREATE OR REPLACE FUNCTION distlock.count_high_permits_@(
+  key_id bytea, permit_count bigint, moment timestamptz,
+  OUT taken bigint, OUT first_free bigint, OUT remaining interval, OUT changed_at timestamptz
+)
+LANGUAGE plpgsql AS $$
+DECLARE
+  permits bigint[];
+  above bigint;
+  middle bigint;
+BEGIN
+  SELECT count(*), array_agg(permit), min(expires_at) FILTER (WHERE expires_at > moment) - moment, max(acquired_at)
+  INTO taken, permits, remaining, changed_at
+  FROM (
+    SELECT permit, expires_at, acquired_at FROM distlock.leases
+    WHERE id = key_id AND permit BETWEEN 64 AND permit_count - 1 ORDER BY permit
+  ) AS leases;
+  -- A binary search for the first gap, which costs much less than a window function.
+  first_free := 64;
+  above := 64 + taken;
+  WHILE first_free < above LOOP
+    middle := (first_free + above) / 2;
+    IF permits[middle - 63] = middle THEN
+      first_free := middle + 1;
+    ELSE
+      above := middle;
+    END IF;
+  END LOOP;
+END $$;
+
+-- Acquires the lowest free permit of the key. `waited_us` is how long the caller has waited, or NULL if it does not
+-- wait. `reader_row` is the negative number of a reader, or NULL for any other caller.
 --
 -- Replies `granted <permit> <free permits> <grant> <fence>` or `busy <remaining ms> <retry ms> <kept> <holder>`. A
 -- retry time means that the key can become available without a notification. `kept` is `t` if an open transaction keeps
@@ -69,7 +160,10 @@ DECLARE
   lease distlock.leases;
   other_reader distlock.leases;
   entry distlock.waiters;
+  -- The permits below 64 that have a lease.
   taken bigint[] := '{}';
+  high record;
+  free_count bigint;
   holder text;
   remaining interval;
   -- When a permit last changed hands.
@@ -81,12 +175,14 @@ DECLARE
   ahead int;
   retry_ms bigint;
 BEGIN
-  -- A reader is only kept out by permit 0, and looks for its own row. Other callers look at all readers.
+  -- A reader is only kept out by permit 0, and looks for its own row. Other callers look at all readers. This loop is
+  -- too slow for thousands of permits, so the leases from 64 upwards are only counted, unless they need a change.
   FOR lease IN
     SELECT * FROM distlock.leases
     WHERE id = key_id AND permit BETWEEN coalesce(reader_row, -9223372036854775807) AND coalesce(reader_row, -1)
     UNION ALL
-    SELECT * FROM distlock.leases WHERE id = key_id AND permit BETWEEN 0 AND permit_count - 1
+    SELECT * FROM distlock.leases
+    WHERE id = key_id AND permit BETWEEN 0 AND permit_count - 1 AND (permit < 64 OR expires_at <= moment OR owner = caller)
   LOOP
     IF lease.expires_at <= moment THEN
       CONTINUE WHEN distlock.vacate_@(key_id, lease.permit, moment);
@@ -103,7 +199,7 @@ BEGIN
       remaining := least(remaining, lease.expires_at - moment);
       changed_at := greatest(changed_at, lease.acquired_at);
     END IF;
-    IF greatest(lease.permit, 0) <> ALL (taken) THEN
+    IF lease.permit < 64 AND greatest(lease.permit, 0) <> ALL (taken) THEN
       taken := taken || greatest(lease.permit, 0);
     END IF;
     holder := coalesce(holder, distlock.holder_@(lease));
@@ -118,6 +214,14 @@ BEGIN
   WHILE free_permit = ANY (taken) LOOP
     free_permit := free_permit + 1;
   END LOOP;
+  free_count := permit_count - cardinality(taken);
+  IF permit_count > 64 THEN
+    high := distlock.count_high_permits_@(key_id, permit_count, moment);
+    free_count := free_count - high.taken;
+    free_permit := CASE WHEN free_permit < 64 THEN free_permit ELSE high.first_free END;
+    remaining := least(remaining, high.remaining);
+    changed_at := greatest(changed_at, high.changed_at);
+  END IF;
 
   -- Free permits belong to the waiters that have waited longest, if their own limit lets them use one. Readers
   -- do not have to wait for each other.
@@ -128,7 +232,7 @@ BEGIN
     AND (greatest(permits, 1) > free_permit OR free_permit = permit_count)
     AND (permits > 0 OR reader_row IS NULL);
 
-  IF permit_count - cardinality(taken) > ahead THEN
+  IF free_count > ahead THEN
     DELETE FROM distlock.waiters WHERE id = key_id AND (owner = caller OR expires_at <= moment);
     INSERT INTO distlock.leases
       (acquired_at, expires_at, ttl_ms, fence, grant_id, permit, is_released, was_queued, id, key, owner)
@@ -138,9 +242,7 @@ BEGIN
       gen_random_uuid(), coalesce(reader_row, free_permit), false, entry.owner IS NOT NULL, key_id, lock_key, caller
     )
     RETURNING * INTO lease;
-    RETURN format(
-      'granted %s %s %s %s', free_permit, permit_count - cardinality(taken) - 1, lease.grant_id, lease.fence
-    );
+    RETURN format('granted %s %s %s %s', free_permit, free_count - 1, lease.grant_id, lease.fence);
   END IF;
 
   IF waited_us IS NOT NULL THEN
@@ -159,7 +261,7 @@ BEGIN
     -- A notification queue that is filling up will soon reject the notification.
     IF own_channel IS NULL OR is_pinned OR pg_notification_queue_usage() > 0.5 THEN
       retry_ms := least(250, (1 + ahead) * least(50, greatest(1, distlock.millis_@(moment - changed_at) / 8)));
-    ELSIF cardinality(taken) < permit_count AND other_reader.id IS NULL THEN
+    ELSIF free_count > 0 AND other_reader.id IS NULL THEN
       -- It is an earlier waiter's turn. If that waiter is dead, nobody reports that its entry has expired.
       retry_ms := 250;
     END IF;
@@ -172,9 +274,10 @@ END $$;
 -- Marks the waiters whose turn has come as notified, and returns them: all readers ahead of the first writer, or else
 -- the first waiter that can use a free permit. They must then acquire within 500 ms, so a dead waiter only delays the
 -- others until their next heartbeat. The lease of `releaser` counts as free, so that after `at_least` the waiter learns
--- when the key expires.
-CREATE OR REPLACE FUNCTION distlock.notify_next_@(key_id bytea, releaser text, moment timestamptz, has_readers boolean)
-RETURNS SETOF distlock.waiters
+-- when the key expires. `freed_permit` is the permit that `releaser` had, or 0 if that is unknown.
+CREATE OR REPLACE FUNCTION distlock.notify_next_@(
+  key_id bytea, releaser text, freed_permit bigint, moment timestamptz, has_readers boolean
+) RETURNS SETOF distlock.waiters
 LANGUAGE plpgsql AS $$
 BEGIN
   IF has_readers THEN
@@ -200,13 +303,17 @@ BEGIN
     WHERE id = key_id AND owner = (
       SELECT waiter.owner FROM distlock.waiters AS waiter
       WHERE waiter.id = key_id AND waiter.expires_at > moment AND NOT waiter.is_notified AND waiter.permits > 0
-        -- Fewer leases exist than the waiter has permits. Unlike a count, this does not read all readers.
-        AND NOT EXISTS (
-          SELECT FROM distlock.leases AS lease
-          WHERE lease.id = key_id AND lease.permit < waiter.permits AND lease.expires_at > moment
-            AND lease.owner <> releaser
-          OFFSET waiter.permits - 1
-        )
+        AND CASE
+          -- The leases of a large semaphore are not read. If no permit is free after all, the waiter keeps its place.
+          WHEN waiter.permits > 64 THEN freed_permit < waiter.permits
+          -- Fewer leases exist than the waiter has permits. Unlike a count, this does not read all readers.
+          ELSE NOT EXISTS (
+            SELECT FROM distlock.leases AS lease
+            WHERE lease.id = key_id AND lease.permit < waiter.permits AND lease.expires_at > moment
+              AND lease.owner <> releaser
+            OFFSET waiter.permits - 1
+          )
+        END
       ORDER BY waiter.waiting_since, waiter.owner
       LIMIT 1
     )
@@ -232,8 +339,12 @@ BEGIN
     RETURN FOUND;
   END IF;
   SELECT permit INTO lease_permit FROM distlock.leases
-  WHERE id = key_id AND permit BETWEEN least(likely_permit, 0) AND CASE WHEN likely_permit < 0 THEN likely_permit ELSE 63 END
+  WHERE id = key_id AND permit = likely_permit
     AND owner = caller AND expires_at > moment AND NOT (is_released AND action = 'release');
+  IF NOT FOUND AND likely_permit >= 0 THEN
+    SELECT permit INTO lease_permit FROM distlock.leases
+    WHERE id = key_id AND permit >= 0 AND owner = caller AND expires_at > moment AND NOT (is_released AND action = 'release');
+  END IF;
   IF NOT FOUND THEN
     RETURN false;
   ELSIF action = 'keep' THEN
@@ -319,11 +430,11 @@ EXCEPTION WHEN insufficient_privilege THEN
   RETURN QUERY SELECT 'unknown backend' WHERE cardinality(lockers) > 0;
 END $$;
 
--- Returns the leases that keep others out, among the keys with a hash from `first_id` to `last_id`, and with `prefix`.
--- The reader with the longest lease stands for all readers. `only_permit` may be NULL. `transactions` lists the open
--- transactions that keep an ended lease of the permit.
+-- Returns the leases that keep others out, among those with `prefix` and with a primary key above `after_id` and
+-- `after_permit`, up to `last_id` and `last_permit`. The reader with the longest lease stands for all readers.
+-- `transactions` lists the open transactions that keep an ended lease of the permit.
 CREATE OR REPLACE FUNCTION distlock.held_leases_@(
-  first_id bytea, last_id bytea, prefix bytea, only_permit bigint, moment timestamptz
+  after_id bytea, after_permit bigint, last_id bytea, last_permit bigint, prefix bytea, moment timestamptz
 ) RETURNS TABLE (lease distlock.leases, transactions text)
 LANGUAGE plpgsql AS $$
 BEGIN
@@ -333,8 +444,8 @@ BEGIN
         leases AS candidate, id, greatest(permit, 0) AS permit, expires_at,
         CASE WHEN expires_at <= moment THEN xmax::text END AS locker
       FROM distlock.leases
-      WHERE id BETWEEN first_id AND last_id AND substr(key, 1, length(prefix)) = prefix
-        AND (only_permit IS NULL OR greatest(permit, 0) = only_permit)
+      WHERE (id, permit) > (after_id, after_permit) AND (id, permit) <= (last_id, last_permit)
+        AND substr(key, 1, length(prefix)) = prefix
     ), kept AS MATERIALIZED (
       -- One transaction can keep thousands of keys, and is only looked up once.
       SELECT locker, name
@@ -398,7 +509,10 @@ CREATE OR REPLACE FUNCTION distlock.inspect_@(key_id bytea, lease_permit bigint,
 LANGUAGE plpgsql AS $$
 BEGIN
   SELECT distlock.describe_lease_@(lease, transactions, moment) INTO reply
-  FROM distlock.held_leases_@(key_id, key_id, '', lease_permit, moment);
+  FROM distlock.held_leases_@(
+    -- Permit 0 includes the readers.
+    key_id, CASE WHEN lease_permit = 0 THEN -9223372036854775807 ELSE lease_permit - 1 END, key_id, lease_permit, '', moment
+  );
   IF NOT FOUND AND lease_permit = 0 THEN
     SELECT distlock.describe_record_@(expires_at - moment, owner) INTO reply FROM distlock.completions
     WHERE id = key_id AND distlock.time_left_@(expires_at, moment) > '0'
@@ -526,7 +640,7 @@ BEGIN
     DELETE FROM distlock.waiters WHERE id = key_id AND owner = caller;
     has_left := has_left OR FOUND;
     SELECT string_agg(format('%s%s %s', chr(10), channel, owner), '') INTO successors
-    FROM distlock.notify_next_@(key_id, caller, moment, fewest_permits = 0);
+    FROM distlock.notify_next_@(key_id, caller, lease_permit, moment, fewest_permits = 0);
   END IF;
   RETURN concat(CASE WHEN has_left THEN 'yes' ELSE 'no' END, successors);
 END $$;
@@ -575,9 +689,15 @@ BEGIN
       must_flush := distlock.renew_@(key_id, caller, moment, lease_ms, lease_permit) IS NOT NULL;
       reply := CASE WHEN must_flush THEN 'yes' ELSE 'no' END;
 
-    WHEN 'acquire' THEN
-      reply := distlock.take_permit_@(
-        key_id, lock_key, caller, moment, lease_ms, permit_count, lease_permit, is_fenced, waited_us, own_channel
+    WHEN 'acquire', 'acquire_again' THEN
+      reply := coalesce(
+        -- A request whose reply was lost may have been granted any permit, so its repetition must read all leases.
+        CASE WHEN permit_count > 64 AND action = 'acquire' AND NOT is_fenced THEN
+          distlock.guess_permit_@(key_id, lock_key, caller, moment, lease_ms, permit_count, waited_us)
+        END,
+        distlock.take_permit_@(
+          key_id, lock_key, caller, moment, lease_ms, permit_count, lease_permit, is_fenced, waited_us, own_channel
+        )
       );
       must_flush := starts_with(reply, 'granted');
 
@@ -746,6 +866,7 @@ DECLARE
   step record;
   blocked_ids bytea[] := '{}';
   result_bytes bigint := 0;
+  must_stop boolean := false;
   must_flush boolean := false;
 BEGIN
   replies := array_fill(NULL::text, ARRAY[cardinality(actions)]);
@@ -755,6 +876,7 @@ BEGIN
   -- a new snapshot, so it sees what the slot's previous batch has committed. An operation without a caller only reads.
   IF isolates THEN
     PERFORM set_config('lock_timeout', '1ms', true);
+    moment := clock_timestamp();
   ELSE
     -- Batches that wait all lock their slots in ascending order, so they cannot deadlock.
     PERFORM pg_advisory_xact_lock(1684824939, unnest(slots));
@@ -789,8 +911,7 @@ BEGIN
     IF key_ids[i] = ANY (blocked_ids) THEN
       replies[i] := 'blocked';
       CONTINUE;
-    ELSIF result_bytes > 262144 THEN
-      -- A large reply would delay the next batch of renewals, so the client sends the rest again.
+    ELSIF must_stop THEN
       replies[i] := 'later';
       CONTINUE;
     ELSIF isolates THEN
@@ -815,6 +936,9 @@ BEGIN
     replies[i] := step.reply;
     results[i] := step.stored;
     result_bytes := result_bytes + coalesce(length(step.stored), 0);
+    -- A large reply would delay the next batch of renewals, and so would many reads of a full semaphore. The client
+    -- sends the rest again.
+    must_stop := result_bytes > 262144 OR (permit_counts[i] > 64 AND clock_timestamp() > moment + interval '50 ms');
     must_flush := must_flush OR step.must_flush IS TRUE;
   END LOOP;
 
@@ -911,8 +1035,11 @@ BEGIN
       RETURN concat('granted 0 ', permit_count - 1, ' ', new_grant);
     END IF;
   END IF;
-  reply := distlock.take_permit_@(
-    key_id, lock_key, caller, moment, lease_ms, permit_count, NULL, is_fenced, waited_us, own_channel
+  reply := coalesce(
+    CASE WHEN permit_count > 64 AND NOT is_fenced THEN
+      distlock.guess_permit_@(key_id, lock_key, caller, moment, lease_ms, permit_count, waited_us)
+    END,
+    distlock.take_permit_@(key_id, lock_key, caller, moment, lease_ms, permit_count, NULL, is_fenced, waited_us, own_channel)
   );
   IF starts_with(reply, 'busy') THEN
     PERFORM set_config('synchronous_commit', 'off', true);
@@ -957,7 +1084,8 @@ BEGIN
   reply := 'yes';
   FOR successor IN
     SELECT channel, owner FROM distlock.notify_next_@(
-      key_id, caller, clock_timestamp(), EXISTS (SELECT FROM distlock.waiters WHERE id = key_id AND permits = 0)
+      key_id, caller, lease_permit, clock_timestamp(),
+      EXISTS (SELECT FROM distlock.waiters WHERE id = key_id AND permits = 0)
     )
   LOOP
     IF successor.channel <> coalesce(own_channel, '') THEN
@@ -978,11 +1106,13 @@ BEGIN
   PERFORM pg_notify(channel, waiter) FROM unnest(channels, waiters) AS notification (channel, waiter);
 END $$;
 
--- Lists one page of leases or completion records, from the hashes above `after_id`. A page reads about 200 rows
--- whatever the prefix is, so that it never delays a renewal for long.
+-- Lists one page of leases or completion records, from the rows above `after_id` and `after_permit`. A page reads about
+-- 200 rows whatever the prefix is, so that it never delays a renewal for long.
 --
--- Replies `page <last hash>`, with no hash on the last page, and then a line `<key> <description>` for each match.
-CREATE OR REPLACE FUNCTION distlock.list_@(lists_records boolean, prefix bytea, after_id bytea) RETURNS text
+-- Replies `page <last hash> <last permit>`, with no hash on the last page, and then a line `<key> <description>` for
+-- each match.
+CREATE OR REPLACE FUNCTION distlock.list_@(lists_records boolean, prefix bytea, after_id bytea, after_permit bigint)
+RETURNS text
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 SET enable_seqscan = off
@@ -994,6 +1124,7 @@ DECLARE
   moment constant timestamptz := clock_timestamp();
   above_all constant bytea := decode(repeat('ff', 33), 'hex');
   last_id bytea;
+  last_permit bigint;
   lines text;
 BEGIN
   IF lists_records THEN
@@ -1005,12 +1136,13 @@ BEGIN
     WHERE id > after_id AND id <= coalesce(last_id, above_all) AND distlock.time_left_@(expires_at, moment) > '0'
       AND substr(key, 1, length(prefix)) = prefix;
   ELSE
-    SELECT id INTO last_id FROM distlock.leases WHERE id > after_id ORDER BY id OFFSET 200 LIMIT 1;
+    -- A page can end within a semaphore, but not within the readers of a key.
+    SELECT id, greatest(permit, 0) INTO last_id, last_permit FROM distlock.leases
+    WHERE (id, permit) > (after_id, after_permit) ORDER BY id, permit OFFSET 200 LIMIT 1;
     SELECT string_agg(
       format(E'\n%s %s', encode((lease).key, 'hex'), distlock.describe_lease_@(lease, transactions, moment)), ''
     ) INTO lines
-    -- Appending a zero byte gives the lowest value above `after_id`.
-    FROM distlock.held_leases_@(after_id || decode('00', 'hex'), coalesce(last_id, above_all), prefix, NULL, moment);
+    FROM distlock.held_leases_@(after_id, after_permit, coalesce(last_id, above_all), coalesce(last_permit, 0), prefix, moment);
   END IF;
-  RETURN format('page %s%s', encode(last_id, 'hex'), lines);
+  RETURN format('page %s %s%s', encode(last_id, 'hex'), last_permit, lines);
 END $$;
