@@ -11,5 +11,5 @@ pub(crate) const MAX_TTL: Duration = Duration::from_secs(366 * 24 * 60 * 60);
 pub(crate) const MAX_KEYS: usize = 64;
 /// The maximum length of a key.
 pub(crate) const MAX_KEY_BYTES: usize = 4096;
-/// The maximum number of permits of a semaphore.
-pub(crate) const MAX_PERMITS: usize = 64;
+/// The maximum number of permits of a semaphore. A custom store can have a lower limit, which is checked at run time.
+pub(crate) const MAX_PERMITS: usize = 10_000;

@@ -50,7 +50,7 @@ async fn as_many_calls_run_as_there_are_permits() {
         assert!(matches!(three, Err(AppError::Lock(_))));
         let _first = locks.lock("workers").acquire().await.unwrap();
         assert_eq!(work(&5).await, Ok(1));
-        assert!(matches!(work(&65).await, Err(AppError::Lock(error)) if error.contains("between 1 and 64")));
+        assert!(matches!(work(&10_001).await, Err(AppError::Lock(error)) if error.contains("at most")));
     })
     .await;
 }

@@ -5,7 +5,7 @@ use distlock::distributed_lock;
 #[distributed_lock(key = "k", permits = 0)]
 async fn none() {}
 
-#[distributed_lock(key = "k", permits = 65)]
+#[distributed_lock(key = "k", permits = 10_001)]
 async fn too_many() {}
 
 #[distributed_lock(key = "k", permits = "5")]

@@ -35,7 +35,7 @@ async fn keys_and_permits_go_with_the_other_settings() {
         assert_eq!([transfer(1, 2).await.unwrap(), transfer(3, 3).await.unwrap()], [2, 1]);
         assert_eq!([ask(2).await.ok(), ask(2).await.ok(), ask(2).await.ok()], [Some(0), Some(1), None]);
         assert!(matches!(ask(0).await, Err(LockError::Busy { .. })));
-        assert!(matches!(ask(65).await, Err(LockError::Config { .. })));
+        assert!(matches!(ask(10_001).await, Err(LockError::Config { .. })));
     })
     .await;
 }
