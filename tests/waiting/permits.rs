@@ -337,7 +337,7 @@ async fn what_does_not_go_with_permits_is_refused_with_the_reason() {
     let (locks, _) = rivals();
     for (refused, reason) in [
         (permits(&quorum, 2), "does not support semaphores"),
-        (permits(&locks, 65), "is 65, but a semaphore has between 1 and 64"),
+        (permits(&locks, 10_001), "`permits` is 10001, but"),
         (permits(&locks, 2).fenced(), "newer fencing token"),
         (permits(&locks, 2).fair(false), "FIFO order"),
     ] {
@@ -368,6 +368,14 @@ async fn a_limit_of_zero_is_busy_at_once() {
     for request in [permits(&locks, 0), permits(&locks, 0).wait_forever()] {
         let error = in_time(SOON, request.acquire()).await.unwrap_err();
         assert!(matches!(&error, LockError::Busy { key, holder: None, .. } if key == "k"), "{error:?}");
+        assert_eq!(
+            error.to_string(),
+            "lock on `k` is busy: `permits` is 0, so no call can run; raise the limit"
+        );
+        // HTTP clients should retry later as usual, and must not learn the service's configuration.
+        let problem = error.problem();
+        assert_eq!((problem.status(), problem.retry_after()), (409, Some(Duration::from_secs(1))));
+        assert!(problem.body().contains("urn:distlock:busy") && !problem.body().contains("permits"));
     }
     assert_eq!(locks.inspect("k").await.unwrap(), None);
 }

@@ -317,10 +317,11 @@ impl LockRequest {
         self
     }
 
-    /// Turns the lock into a counting semaphore with up to `permits` concurrent holders (1 to 64, default 1).
+    /// Turns the lock into a counting semaphore with up to `permits` concurrent holders (up to 10,000, default 1).
     ///
     /// Each holder gets a [numbered permit](LockGuard::permit) with a separate lease. If a holder crashes,
-    /// the other holders are unaffected, and its permit becomes free when the TTL expires.
+    /// the other holders are unaffected, and its permit becomes free when the TTL expires. A call can get any
+    /// free number below the limit, not only the lowest.
     ///
     /// The semaphore is fair: waiters are served in arrival order, and several waiters can acquire free
     /// permits at the same time. A call without `wait` returns [`LockError::Busy`] only if every permit is
@@ -332,8 +333,8 @@ impl LockRequest {
     ///
     /// A limit of 0 admits nobody, so your configuration can pause a tenant. The call returns
     /// [`LockError::Busy`] immediately, even with `wait`, because a call's limit cannot change while it waits.
-    /// A limit above 64 is a [`LockError::Config`]. For a higher limit, spread the calls over several keys, as
-    /// `distlock::guide::recipes` shows.
+    /// A limit above 10,000 is a [`LockError::Config`]. A custom store supports 64 permits, unless it raises
+    /// [`Capabilities::max_permits`](crate::Capabilities::max_permits).
     ///
     /// A nested call for the same key fails with [`LockError::Reentrant`] even if permits are free. Otherwise
     /// the holders could take all permits, and then wait for each other.
@@ -666,7 +667,7 @@ impl LockRequest {
         let key = self.validate()?;
         let Self { manager, name, options, .. } = &*self;
         if options.permits == 0 {
-            // Waiting cannot help, because this call's limit never changes.
+            // Waiting cannot help, because this call's limit never changes. `Display` recognises these values.
             return Err(LockError::Busy {
                 key: name.clone(),
                 waited: Duration::ZERO,

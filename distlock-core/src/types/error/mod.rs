@@ -64,6 +64,8 @@ pub enum LockError {
     ///
     /// This is normal, and usually means that the work is running elsewhere. Retry later, set a longer
     /// [`wait`](crate::LockRequest::wait), or tell your client that the work is in progress.
+    ///
+    /// A call whose [`permits`](crate::LockRequest::permits) is 0 also returns this error, without waiting.
     #[non_exhaustive]
     Busy {
         /// The key.
@@ -265,6 +267,10 @@ impl fmt::Display for LockError {
         let key = quoted(self.key());
         let for_key = if self.key().is_empty() { String::new() } else { format!(" for {key}") };
         match self {
+            // Any other call spends some time on its request.
+            Self::Busy { waited: Duration::ZERO, remaining: None, holder: None, .. } => {
+                write!(f, "lock on {key} is busy: `permits` is 0, so no call can run; raise the limit")
+            }
             Self::Busy { waited, remaining, holder, .. } => {
                 let label = holder.as_ref().and_then(|holder| holder.label.as_deref());
                 write!(f, "lock on {key} is busy: held by {}", label.unwrap_or("someone else"))?;
