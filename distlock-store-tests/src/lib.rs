@@ -266,13 +266,16 @@ pub async fn hand_over(one: &dyn Store, two: &dyn Store) {
 /// Checks semaphores. A key admits as many concurrent holders as it has permits, each holder gets a different
 /// permit, and a retried acquire does not get a second permit.
 ///
+/// It also fills a semaphore of `Capabilities::max_permits` permits, or of 300 if the store supports more, and checks
+/// `inspect_all` on it.
+///
 /// # Panics
 /// Panics if the store violates the contract, or if an operation fails or takes longer than five seconds.
 ///
 /// Semaphores are optional. A store that does not set `Capabilities::permits` is valid, but fails this check.
 ///
 /// # Cancel safety
-/// If you drop this future, it may leave leases of up to 20 seconds in the store.
+/// If you drop this future, it may leave leases of up to 200 seconds in the store.
 ///
 /// # Examples
 /// ```

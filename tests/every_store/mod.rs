@@ -34,6 +34,7 @@ mod cancellation;
 mod events;
 pub(crate) mod fixture;
 mod kinds;
+mod large_semaphores;
 mod once;
 mod operations;
 mod outages;

@@ -104,12 +104,15 @@ impl Verdict {
     }
 
     /// Returns whether enough writes and jobs were committed and rejected, with some in every isolation
-    /// level, and whether readers took part.
+    /// level, and whether readers and both ranges of permits took part.
     pub(crate) fn is_meaningful(&self) -> bool {
         let count = |event: String| self.counts.get(&event).copied().unwrap_or(0);
         let has_readers =
             count("reads: committed".to_owned()) >= 10 && count("reads: rejected".to_owned()) > 0;
+        let has_permits =
+            ["low", "high"].iter().all(|range| count(format!("{range} permits: committed")) >= 10);
         has_readers
+            && has_permits
             && ["writes", "jobs"].iter().all(|kind| {
                 [("committed", 30), ("rejected", 10)].iter().all(|(outcome, minimum)| {
                     let counts = LEVELS.map(|level| count(format!("{kind}, {level}: {outcome}")));

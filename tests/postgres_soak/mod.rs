@@ -1,8 +1,8 @@
 //! A soak test of `distlock.check` and `distlock.done`, with real processes and a real server.
 //!
-//! [`worker`] processes write to a ledger, read it and run jobs, and try to commit even after they have lost their
-//! lock. Meanwhile the [`schedule`] pauses and kills them, breaks their locks, and kills the server. The
-//! [`judge`] then looks for stale writes, torn reads, and repeated or lost jobs.
+//! [`worker`] processes write to a ledger under locks and under the permits of a large semaphore, read it and run jobs.
+//! They try to commit even after they have lost their lock. Meanwhile the [`schedule`] pauses and kills them, breaks
+//! their locks, and kills the server. The [`judge`] then looks for stale writes, torn reads, and repeated or lost jobs.
 //!
 //! The long soaks run directly and through `PgBouncer`. If `DISTLOCK_SOAK_OLD_WORKER` has the path of a worker that was
 //! built with an earlier version, half of their workers run it. `./test.sh long postgres` does that with 265176f0.

@@ -19,7 +19,7 @@ use tokio::time::sleep;
 
 use super::{
     judge::{History, NEW_COMMITS, OLD_COMMITS, Verdict},
-    worker::{ENTRY, EVENT, SETTINGS, TABLES, back_off},
+    worker::{ENTRY, EVENT, SEMAPHORE, SETTINGS, TABLES, back_off},
 };
 
 const WORKERS: usize = 4;
@@ -198,12 +198,22 @@ impl Soak {
         }
     }
 
-    /// Breaks all leases. Completion records stay, because deleting one is meant to repeat its job.
+    /// Breaks all leases of accounts and jobs, and sometimes a few permits. Completion records stay, because deleting
+    /// one is meant to repeat its job.
     async fn break_locks(&mut self) -> Result<(), LockError> {
-        let mut holders = self.locks.list_held("");
-        while let Some(holder) = holders.next().await {
-            if self.locks.break_lock(&holder?).await? {
-                self.history.record("faults: broken locks");
+        // The semaphore must still be able to fill up.
+        let permits_to_break = if self.rng.u8(..5) == 0 { 4 } else { 0 };
+        for (prefix, mut left) in
+            [("account:", usize::MAX), ("job:", usize::MAX), (SEMAPHORE, permits_to_break)]
+        {
+            let mut holders = self.locks.list_held(prefix);
+            while left > 0
+                && let Some(holder) = holders.next().await
+            {
+                left -= 1;
+                if self.locks.break_lock(&holder?).await? {
+                    self.history.record("faults: broken locks");
+                }
             }
         }
         Ok(())

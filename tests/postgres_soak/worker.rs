@@ -4,7 +4,7 @@
 //! `./test.sh long postgres` also builds this file by itself with 265176f0, so it uses only that version's interface.
 //! It prepares no named statement, because those do not work through a pooler in transaction mode.
 
-use std::{env, io, process, thread, time::Duration};
+use std::{collections::VecDeque, env, io, process, thread, time::Duration};
 
 use distlock::{LockError, LockGuard, LockManager, LockRequest};
 use fastrand::Rng;
@@ -30,6 +30,13 @@ pub(crate) const TABLES: &str = "
 
 const BALANCE: &str = "SELECT coalesce(max(balance), 0) FROM ledger WHERE account = $1";
 const ACCOUNTS: i32 = 4;
+/// The key of a semaphore. Each permit protects one more account, so two holders of a permit cause a stale write.
+pub(crate) const SEMAPHORE: &str = "pool";
+const PERMITS: usize = 80;
+/// The highest limit of 265176f0, which its workers use instead.
+const OLD_PERMITS: usize = 64;
+/// Together, the workers want more permits than there are.
+const PERMITS_PER_WORKER: usize = 24;
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 #[tokio::test]
@@ -49,6 +56,7 @@ async fn run() {
         task().write_forever(),
         task().write_forever(),
         task().read_forever(),
+        task().use_permits_forever(),
         task().run_jobs_forever(0),
         task().run_jobs_forever(1)
     );
@@ -88,7 +96,7 @@ impl Task<'_> {
     /// Reads the account's balance, and appends the balance plus one.
     async fn write(&mut self, client: &Client, level: &str, guard: &LockGuard, account: i32) -> Outcome {
         let check = format!("SELECT distlock.check('{}')", guard.ticket());
-        let (checks_first, token) = (self.rng.bool(), guard.fencing_token().unwrap());
+        let checks_first = self.rng.bool();
         client.batch_execute(&format!("BEGIN ISOLATION LEVEL {level}")).await?;
         if checks_first {
             self.stall().await;
@@ -96,6 +104,8 @@ impl Task<'_> {
             self.stall().await;
         }
         let balance: i64 = client.query_typed_one(BALANCE, &[(&account, Type::INT4)]).await?.get(0);
+        // A permit has no fencing token.
+        let token = guard.fencing_token().map_or_else(|| balance.to_string(), |token| token.to_string());
         client
             .batch_execute(&format!("INSERT INTO ledger VALUES ({account}, {balance} + 1, {token})"))
             .await?;
@@ -106,6 +116,31 @@ impl Task<'_> {
         self.stall().await;
         client.batch_execute("COMMIT").await?;
         Ok(true)
+    }
+
+    /// Holds many permits, and keeps replacing the oldest one after a write to its account.
+    async fn use_permits_forever(mut self) {
+        let (mut client, mut guards, mut limit) = (self.connect().await, VecDeque::new(), PERMITS);
+        loop {
+            let request = self.locks.lock(SEMAPHORE).permits(limit).ttl(Duration::from_secs(1));
+            match request.wait(Duration::from_millis(self.rng.u64(..100))).acquire().await {
+                Ok(guard) => {
+                    assert!(guard.permit() < limit, "permit {} of {limit}", guard.permit());
+                    guards.push_back(guard);
+                    if guards.len() < PERMITS_PER_WORKER {
+                        continue;
+                    }
+                }
+                Err(LockError::Config { .. }) if limit > OLD_PERMITS => limit = OLD_PERMITS,
+                Err(error) => back_off(&error).await,
+            }
+            let Some(guard) = guards.pop_front() else { continue };
+            let account = ACCOUNTS + i32::try_from(guard.permit()).unwrap();
+            let outcome = self.write(&client, LEVELS[0], &guard, account).await;
+            let kind = if guard.permit() < OLD_PERMITS { "low permits" } else { "high permits" };
+            self.conclude(&mut client, kind, outcome).await;
+            let _ = guard.release().await;
+        }
     }
 
     async fn read_forever(mut self) {

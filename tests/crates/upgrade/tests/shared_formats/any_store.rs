@@ -1,6 +1,6 @@
 //! What every version since a6d71e3 shares with this one, on each of its stores.
 
-use distlock::LockManager;
+use distlock::{LockGuard, LockManager};
 use tokio::time::timeout;
 
 use crate::{
@@ -78,6 +78,44 @@ async fn both_versions_count_the_same_permits_and_pass_them_to_each_other() {
             (holder, waiter) = (waiter, holder);
         }
     }
+}
+
+#[tokio::test]
+#[ignore = "needs the old version"]
+async fn the_old_version_shares_the_first_64_permits_of_a_large_semaphore() {
+    let server = Server::start();
+    let mut old = Service::start(Version::Old, &server.url());
+    let first = old.acquire("a permits 64").await;
+    let locks = LockManager::connect(&server.url()).await.unwrap();
+    let semaphore = || locks.lock("k").permits(300);
+    let mut guards = Vec::new();
+    while let Some(guard) = semaphore().try_acquire().await.unwrap() {
+        guards.push(guard);
+    }
+    guards.sort_by_key(LockGuard::permit);
+    assert!(guards.iter().map(LockGuard::permit).eq((0..300).filter(|permit| *permit != first.permit)));
+    old.returns("try-permits 64", "Busy").await;
+
+    // The old waiter cannot use permit 299, so that permit goes to the new waiter behind it.
+    old.send("b permits 64").await;
+    server.until_queued(1).await;
+    let waiter = tokio::spawn(semaphore().wait_forever().acquire());
+    server.until_queued(2).await;
+    guards.pop().unwrap().release().await.unwrap();
+    let highest = timeout(TIMEOUT, waiter).await.unwrap().unwrap().unwrap();
+    assert_eq!(highest.permit(), 299);
+
+    // The lower permits pass between the versions in both directions.
+    let low = guards.remove(10);
+    let number = low.permit();
+    low.release().await.unwrap();
+    assert_eq!(old.next_grant().await.permit, number);
+    let waiter = tokio::spawn(semaphore().wait_forever().acquire());
+    server.until_queued(1).await;
+    old.succeed("b").await;
+    let next = timeout(TIMEOUT, waiter).await.unwrap().unwrap().unwrap();
+    assert_eq!(next.permit(), number);
+    assert!(semaphore().try_acquire().await.unwrap().is_none());
 }
 
 #[tokio::test]
