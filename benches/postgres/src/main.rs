@@ -8,6 +8,7 @@
 //! locks take turns, and compares the locks within each round.
 //!
 //! - [`cases`] has the measurements.
+//! - [`crowds`] measures a permit and a reader beside many other holders.
 //! - [`instructions`] counts the server's instructions. It needs Valgrind, and only runs if you name it.
 //! - [`locks`] has the three locks.
 //! - [`old_snapshot`] measures a hot key beside a long transaction.
@@ -18,14 +19,24 @@ use std::{env, process::ExitCode};
 use test_support::PostgresServer;
 
 mod cases;
+mod crowds;
 mod instructions;
 mod locks;
 mod old_snapshot;
 mod rounds;
 
 const DEFAULT_ROUNDS: usize = 15;
-const CASES: [&str; 8] =
-    ["single", "concurrent", "handover", "check", "renewals", "snapshot", "slow-flush", "instructions"];
+const CASES: [&str; 9] = [
+    "single",
+    "concurrent",
+    "handover",
+    "check",
+    "renewals",
+    "crowds",
+    "snapshot",
+    "slow-flush",
+    "instructions",
+];
 
 /// PostgreSQL's defaults, which the test servers lower to start quickly.
 const SETTINGS: [&str; 4] = ["fsync=on", "shared_buffers=128MB", "min_wal_size=80MB", "max_wal_size=1GB"];
@@ -73,6 +84,9 @@ async fn main() -> ExitCode {
     }
     if is_selected("renewals") {
         cases::renewals(&server).await;
+    }
+    if is_selected("crowds") {
+        crowds::run(&server, rounds).await;
     }
     if is_selected("snapshot") {
         old_snapshot::run(&server).await;
