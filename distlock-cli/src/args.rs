@@ -280,11 +280,11 @@ pub(crate) struct RunOptions {
     /// Request a fencing token, and pass it to the command in `DISTLOCK_FENCE`
     #[arg(long)]
     pub(crate) fenced: bool,
-    /// Use a semaphore: allow this many concurrent commands, 1 to 64; each gets its permit number, starting
-    /// at 0, in `DISTLOCK_PERMIT`
+    /// Use a semaphore: allow this many concurrent commands, 1 to 10000; each gets its permit number,
+    /// starting at 0, in `DISTLOCK_PERMIT`
     #[arg(long, default_value_t = 1, hide_default_value = true, value_name = "NUMBER")]
-    #[arg(value_parser = clap::value_parser!(u8).range(1..=64), conflicts_with_all = ["fenced", "once"])]
-    pub(crate) permits: u8,
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=10_000), conflicts_with_all = ["fenced", "once"])]
+    pub(crate) permits: u16,
     /// Keep the key locked for at least this long, even if the command exits earlier; useful for jobs that
     /// start on several hosts at about the same time
     #[arg(long, value_parser = duration_arg, value_name = "DURATION")]

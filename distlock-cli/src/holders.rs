@@ -1,6 +1,9 @@
 //! `distlock who`, `wait` and `break`.
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
 
 use distlock_core::{Holder, HolderKind, LockError, LockManager};
 use serde_json::json;
@@ -11,7 +14,7 @@ use crate::{
     failure::{BUSY, Failure, USAGE, print_stderr},
     holder_text::{format_age, format_holder, format_lease, format_started, is_done, is_only_kept},
     json::{self, millis},
-    locks::Lock,
+    locks::{Lock, MAX_LISTED_HOLDERS, pause_after_reading},
     output,
     server::{Servers, warn_about_namespace},
     text::{format_duration, printable, terminal_width, wrap},
@@ -21,7 +24,7 @@ use crate::{
 const FREE: u8 = 1;
 /// How often `wait` polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How often `wait` polls a semaphore whose first permit is free. Each of those polls reads all 64 permits.
+/// How often `wait` polls a semaphore whose first permit is free. Each of those polls reads all permits.
 const PERMITS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long `wait` retries while the server is unavailable. This is longer than a failover takes.
 const MAX_OUTAGE: Duration = Duration::from_secs(60);
@@ -42,7 +45,10 @@ pub(crate) async fn who(servers: &Servers, options: &WhoOptions) -> Result<u8, F
         let locks = Lock::group(held);
         let blocks = locks.iter().flat_map(lock_details).chain(records.iter().map(record_details));
         output::print(&blocks.collect::<Vec<_>>().join("\n"))?;
-        for advice in holders.iter().filter_map(Holder::open_transaction_advice) {
+        if holders.len() > MAX_LISTED_HOLDERS {
+            print_stderr("only the oldest holder is shown; add `--json` to list all holders");
+        }
+        for advice in holders.iter().filter_map(Holder::open_transaction_advice).collect::<BTreeSet<_>>() {
             print_stderr(&advice);
         }
     }
@@ -61,7 +67,8 @@ fn report_free(servers: &Servers, manager: &LockManager, key: &str, is_json: boo
     Ok(FREE)
 }
 
-/// Describes a lock in one block, or a semaphore in a summary and one block per holder.
+/// Describes a lock in one block, or a semaphore in a summary and one block per holder. Of a large semaphore, only
+/// the oldest holder gets a block.
 fn lock_details(lock: &Lock) -> Vec<String> {
     let lease = |holder| {
         [
@@ -77,7 +84,9 @@ fn lock_details(lock: &Lock) -> Vec<String> {
             [key].into_iter().chain(lease(first)).chain([waiting, ("id", format_id(first))]),
         )];
     }
-    let permits = lock.holders().iter().map(|holder| {
+    let is_large = lock.holders().len() > MAX_LISTED_HOLDERS;
+    let listed = if is_large { std::slice::from_ref(lock.oldest()) } else { lock.holders() };
+    let permits = listed.iter().map(|holder| {
         let permit = ("permit", holder.permit.to_string());
         details([permit].into_iter().chain(lease(holder)).chain([("id", format_id(holder))]))
     });
@@ -129,10 +138,10 @@ pub(crate) async fn wait(servers: &Servers, options: &WaitOptions) -> Result<u8,
     let started = Instant::now();
     let mut last_response = started;
     loop {
-        let seen = first_holder(&manager, &options.key).await;
+        let seen = current_holders(&manager, &options.key).await;
         let waited = started.elapsed();
         let is_timed_out = matches!(options.timeout, Some(Wait::UpTo(timeout)) if waited >= timeout);
-        let holder = match seen {
+        let holders = match seen {
             Err(LockError::Store { source, .. })
                 if source.is_transient() && !is_timed_out && last_response.elapsed() < MAX_OUTAGE =>
             {
@@ -142,16 +151,17 @@ pub(crate) async fn wait(servers: &Servers, options: &WaitOptions) -> Result<u8,
             seen => seen?,
         };
         last_response = Instant::now();
+        let holder = holders.first();
         if holder.is_none() || is_timed_out {
             if options.json {
                 let is_free = holder.is_none();
-                let holder = holder.as_ref().map(json::holder);
+                let holder = holder.map(json::holder);
                 let result = json!({ "free": is_free, "waited_ms": millis(waited), "holder": holder });
                 output::print(&format!("{result:#}\n"))?;
                 return Ok(if is_free { 0 } else { BUSY });
             }
             let Some(holder) = holder else { return Ok(0) };
-            let (key, who) = (printable(&options.key), format_holder(&holder));
+            let (key, who) = (printable(&options.key), format_holder(holder));
             let advice =
                 holder.open_transaction_advice().map(|advice| format!("; {advice}")).unwrap_or_default();
             return Err(Failure::new(
@@ -160,7 +170,11 @@ pub(crate) async fn wait(servers: &Servers, options: &WaitOptions) -> Result<u8,
             ));
         }
         let is_first_permit = holder.is_some_and(|holder| holder.permit == 0);
-        let interval = if is_first_permit { POLL_INTERVAL } else { PERMITS_POLL_INTERVAL };
+        let interval = if is_first_permit {
+            POLL_INTERVAL
+        } else {
+            PERMITS_POLL_INTERVAL + pause_after_reading(holders.len())
+        };
         sleep(match options.timeout {
             Some(Wait::UpTo(timeout)) => interval.min(timeout.saturating_sub(waited)),
             _ => interval,
@@ -169,11 +183,11 @@ pub(crate) async fn wait(servers: &Servers, options: &WaitOptions) -> Result<u8,
     }
 }
 
-/// Returns the holder of the lowest permit that is held. While permit 0 is held, the others are not read.
-async fn first_holder(manager: &LockManager, key: &str) -> Result<Option<Holder>, LockError> {
+/// Returns the holders by permit number. While permit 0 is held, the others are not read.
+async fn current_holders(manager: &LockManager, key: &str) -> Result<Vec<Holder>, LockError> {
     match manager.inspect(key).await? {
-        Some(holder) if !is_done(&holder) => Ok(Some(holder)),
-        _ => Ok(manager.inspect_all(key).await?.into_iter().find(|holder| !is_done(holder))),
+        Some(holder) if !is_done(&holder) => Ok(vec![holder]),
+        _ => Ok(manager.inspect_all(key).await?.into_iter().filter(|holder| !is_done(holder)).collect()),
     }
 }
 

@@ -12,6 +12,17 @@ use crate::{
     holder_text::{format_holder, format_open_transactions},
 };
 
+/// The most holders of one semaphore that `who` and `ui` list.
+pub(crate) const MAX_LISTED_HOLDERS: usize = 64;
+
+/// How much longer a polling command pauses for each holder of a large semaphore: 2 s for 10,000 holders.
+const PAUSE_PER_HOLDER: Duration = Duration::from_micros(200);
+
+/// Returns the extra pause after reading a semaphore with this many holders, so that polling does not keep the server busy.
+pub(crate) fn pause_after_reading(holders: usize) -> Duration {
+    PAUSE_PER_HOLDER * u32::try_from(holders.saturating_sub(MAX_LISTED_HOLDERS)).unwrap_or(u32::MAX)
+}
+
 /// A key and its holders. Only a semaphore has more than one.
 #[derive(Debug, Clone)]
 pub(crate) struct Lock {
@@ -30,7 +41,7 @@ impl Lock {
         for holder in holders {
             locks.add(holder);
         }
-        locks.0.into_values().collect()
+        locks.into_sorted()
     }
 
     pub(crate) fn key(&self) -> &str {
@@ -93,20 +104,26 @@ fn is_of_semaphore(holder: &Holder) -> bool {
     holder.permit > 0 || holder.permits > Some(1)
 }
 
-/// Locks by key.
+/// Locks by key. Their holders are in the order of the listing, until [`Self::into_sorted`] sorts them.
 #[derive(Default)]
 struct Locks(BTreeMap<String, Lock>);
 
 impl Locks {
     fn add(&mut self, holder: Holder) {
-        let Some(Lock { holders }) = self.0.get_mut(&holder.key) else {
-            self.0.insert(holder.key.clone(), Lock::new(holder));
-            return;
-        };
-        // A scan can return a key twice.
-        if let Err(at) = holders.binary_search_by_key(&holder.permit, |other| other.permit) {
-            holders.insert(at, holder);
+        match self.0.get_mut(&holder.key) {
+            Some(lock) => lock.holders.push(holder),
+            None => _ = self.0.insert(holder.key.clone(), Lock::new(holder)),
         }
+    }
+
+    fn into_sorted(self) -> Vec<Lock> {
+        let mut locks: Vec<_> = self.0.into_values().collect();
+        for Lock { holders } in &mut locks {
+            holders.sort_by_key(|holder| holder.permit);
+            // A scan can return a key twice.
+            holders.dedup_by_key(|holder| holder.permit);
+        }
+        locks
     }
 }
 
@@ -147,11 +164,11 @@ impl Scanner {
             self.semaphores = Some(known);
             kept = semaphores.len();
             locks = Locks(semaphores);
-            on_batch(plain.into_values().collect())?;
+            on_batch(Locks(plain).into_sorted())?;
         }
         let semaphores = locks.0.values().filter(|lock| lock.is_semaphore());
         self.semaphores = Some(semaphores.map(|lock| lock.key().to_owned()).collect());
-        on_batch(locks.0.into_values().collect())
+        on_batch(locks.into_sorted())
     }
 }
 

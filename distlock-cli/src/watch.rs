@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::{
     failure::Failure,
     holder_text::{format_holder, is_done},
-    locks::{Lock, Scanner},
+    locks::{Lock, Scanner, pause_after_reading},
     text::age,
 };
 
@@ -86,6 +86,8 @@ pub(crate) struct Watcher {
     scanner: Scanner,
     /// How long the last scan took.
     scan_time: Duration,
+    /// The pause that the large semaphores of the last scan call for.
+    semaphore_pause: Duration,
     /// The tracked keys, by hash.
     keys: HashMap<u64, TrackedKey>,
     hasher: RandomState,
@@ -158,10 +160,10 @@ impl Watcher {
     }
 
     /// Returns how long to pause before the next scan, in addition to the polling interval. Reading every
-    /// completion record without a pause would keep the server busy.
+    /// completion record or thousands of permits without a pause would keep the server busy.
     pub(crate) fn extra_pause(&self) -> Duration {
         match self.subject {
-            Subject::Locks => Duration::ZERO,
+            Subject::Locks => self.semaphore_pause,
             Subject::Records => self.scan_time * PAUSE_FACTOR,
         }
     }
@@ -186,6 +188,7 @@ impl Watcher {
 
     fn begin<'a>(&mut self, filters: &'a [String], now: Instant) -> Scan<'a> {
         self.scan_number += 1;
+        self.semaphore_pause = Duration::ZERO;
         let changes = Changes { at: now, hand_overs: 0, longest_wait: None };
         let filtered = filters.iter().map(|filter| Filtered { filter, rows: Vec::new(), matches: 0 });
         Scan {
@@ -197,10 +200,12 @@ impl Watcher {
 
     fn add_lock(&mut self, scan: &mut Scan<'_>, lock: Lock) {
         let (mut is_new, mut ttl) = (false, None);
+        let next_to_expire = lock.next_to_expire().permit;
+        self.semaphore_pause += pause_after_reading(lock.holders().len());
         for holder in lock.holders() {
             let Some(tracked) = self.add_holder(scan, holder) else { continue };
             is_new = true;
-            if holder.permit == lock.next_to_expire().permit {
+            if holder.permit == next_to_expire {
                 ttl = tracked.ttl;
             }
         }
@@ -288,12 +293,14 @@ impl Scan<'_> {
     }
 }
 
+/// Returns `true` if the holder's key or label contains `filter`, which must be lowercase.
+pub(crate) fn is_match(holder: &Holder, filter: &str) -> bool {
+    filter.is_empty() || format!("{} {}", holder.key, format_holder(holder)).to_lowercase().contains(filter)
+}
+
 impl Filtered<'_> {
     fn add(&mut self, row: &Row) {
-        let is_match = |holder: &Holder| {
-            format!("{} {}", holder.key, format_holder(holder)).to_lowercase().contains(self.filter)
-        };
-        if !self.filter.is_empty() && !row.lock.holders().iter().any(is_match) {
+        if !row.lock.holders().iter().any(|holder| is_match(holder, self.filter)) {
             return;
         }
         self.matches += 1;
@@ -350,6 +357,17 @@ mod tests {
         let view = Watcher::default().observe(holders, Instant::now());
         assert_eq!((view.holders, view.waiters), (2, 3));
         assert_eq!(view.rows[0].lock.key(), "b");
+    }
+
+    #[test]
+    fn only_a_large_semaphore_delays_the_next_scan() {
+        let mut watcher = Watcher::default();
+        for (permits, pause) in [(64, Duration::ZERO), (5_064, S), (5, Duration::ZERO)] {
+            let holders = (0..permits).map(|permit| held("a", "1", 9, 0).with_permit(permit));
+            let mut scan = watcher.begin(&[], Instant::now());
+            watcher.add_lock(&mut scan, Lock::group(holders).remove(0));
+            assert_eq!(watcher.extra_pause(), pause);
+        }
     }
 
     #[test]

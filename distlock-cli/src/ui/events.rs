@@ -18,7 +18,8 @@ use tokio::{
 
 use crate::{
     json::{holder, millis, unix_millis},
-    watch::{Row, Subject, View, Watcher},
+    locks::MAX_LISTED_HOLDERS,
+    watch::{Row, Subject, View, Watcher, is_match},
 };
 
 /// The views of one subject.
@@ -91,7 +92,7 @@ fn to_json(servers: &str, filter: &str, view: &View) -> String {
     json!({
         "servers": servers,
         "filter": filter,
-        "rows": view.rows.iter().map(row_to_json).collect::<Vec<_>>(),
+        "rows": view.rows.iter().map(|row| row_to_json(row, filter)).collect::<Vec<_>>(),
         "matches": view.matches,
         "records": view.records,
         "holders": view.holders,
@@ -104,8 +105,8 @@ fn to_json(servers: &str, filter: &str, view: &View) -> String {
 }
 
 /// Converts a row to the JSON of its first holder, with the times of the whole row. A semaphore also gets a
-/// summary and the list of its holders.
-fn row_to_json(Row { lock, ttl }: &Row) -> Value {
+/// summary and the list of its holders. Of a large semaphore, only the first holders that match the filter are listed.
+fn row_to_json(Row { lock, ttl }: &Row, filter: &str) -> Value {
     let mut object = holder(lock.first());
     object["since_unix_ms"] = lock.oldest().since.and_then(unix_millis).into();
     object["started_unix_ms"] = lock.first().started.and_then(unix_millis).into();
@@ -113,7 +114,9 @@ fn row_to_json(Row { lock, ttl }: &Row) -> Value {
     object["ttl_ms"] = ttl.map(millis).into();
     if lock.is_semaphore() {
         object["summary"] = lock.format_holders().into();
-        object["holders"] = lock.holders().iter().map(holder).collect();
+        let is_small = lock.holders().len() <= MAX_LISTED_HOLDERS;
+        let listed = lock.holders().iter().filter(|holder| is_small || is_match(holder, filter));
+        object["holders"] = listed.take(MAX_LISTED_HOLDERS).map(holder).collect();
     }
     object
 }

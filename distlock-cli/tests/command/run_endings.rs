@@ -284,7 +284,8 @@ async fn a_key_without_an_expiry_is_refused_with_the_way_to_free_it() {
 
 #[tokio::test]
 async fn permits_that_no_server_could_give_are_a_wrong_command_line() {
-    for options in [&["0"][..], &["65"], &["2", "--fenced"], &["2", "--once", "20h"], &["2", "--and", "l"]] {
+    for options in [&["0"][..], &["10001"], &["2", "--fenced"], &["2", "--once", "20h"], &["2", "--and", "l"]]
+    {
         let arguments = [&["run", "backup", "--permits"], options, &["--", "true"]].concat();
         let refused = outcome(&mut distlock_at("memory://", &arguments)).await;
         assert_eq!(refused.status, 64, "{}", refused.stderr);

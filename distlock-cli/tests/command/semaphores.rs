@@ -1,7 +1,7 @@
 //! A semaphore is one row in `ls`, `top` and `ui`, and `who` shows its holders.
 
 use distlock_core::{LockGuard, LockManager};
-use test_support::{RedisServer, eventually};
+use test_support::{PostgresServer, RedisServer, eventually};
 
 use crate::{
     BULK, SOON,
@@ -81,4 +81,63 @@ async fn a_semaphore_is_one_row_among_more_locks_than_are_buffered() {
         assert_eq!(view["matches"], SEMAPHORES);
         assert!(view["rows"].as_array().unwrap().iter().all(|row| row["summary"] == "2 held"), "{view}");
     }
+}
+
+async fn every_subcommand_works_on_a_large_semaphore(url: &str) {
+    let cli = async |arguments: &[&str]| outcome(&mut distlock_at(url, arguments)).await;
+    let manager =
+        |owner| LockManager::builder().url(url).owner(owner).response_timeout(SOON).ttl(BULK).connect();
+    let (locks, mut guards) = (manager("pod").await.unwrap(), Vec::new());
+    for _ in 0..300 {
+        guards.push(locks.lock("provider").permits(300).acquire().await.unwrap());
+    }
+    guards.sort_by_key(LockGuard::permit);
+    let run = |permits| ["run", "provider", "--permits", permits, "--", "sh", "-c", "echo $DISTLOCK_PERMIT"];
+    assert_eq!(cli(&run("300")).await.status, 75);
+    let permit: usize = cli(&run("10000")).await.stdout.trim().parse().unwrap();
+    assert!((300..10_000).contains(&permit), "{permit}");
+
+    // The last permit gets another label, and permit 0 becomes free.
+    guards.pop().unwrap().release().await.unwrap();
+    let last =
+        manager("straggler").await.unwrap().lock("provider").permits(300).wait(SOON).acquire().await.unwrap();
+    guards.remove(0).release().await.unwrap();
+
+    let table = cli(&["ls"]).await.stdout;
+    assert!(table.lines().count() == 2 && table.contains(" 299 held "), "{table}");
+    assert_eq!(cli(&["ls", "--json"]).await.stdout.lines().count(), 299);
+    let who = cli(&["who", "provider"]).await;
+    assert!(
+        who.stdout.contains("semaphore   299 held") && who.stdout.matches("permit ").count() == 1,
+        "{}",
+        who.stdout
+    );
+    assert!(who.stderr.contains("add `--json` to list all holders"), "{}", who.stderr);
+    assert_eq!(cli(&["who", "provider", "--json"]).await.stdout.matches("\"permit\"").count(), 299);
+    Screen::distlock(&["top"], url, 24, 80).wait_for(|text| text.contains("299 held")).await;
+
+    let (_page, address, _) = ui::start_at(url, &[]).await;
+    let row = ui::view_at(&address, "events", |_| true).await["rows"][0].take();
+    assert_eq!((&row["summary"], row["holders"].as_array().unwrap().len()), (&"299 held".into(), 64));
+    let found =
+        ui::view_at(&address, "events?filter=straggler", |_| true).await["rows"][0]["holders"][0].take();
+    assert_eq!(found["permit"], 299);
+
+    futures_util::future::try_join_all(guards.into_iter().map(LockGuard::release)).await.unwrap();
+    assert_eq!(cli(&["wait", "provider", "--timeout", "1ms"]).await.status, 75);
+    let broken = cli(&["break", "provider", "--yes", "--id", found["id"].as_str().unwrap()]).await;
+    assert!(broken.status == 0 && last.renew().await.is_err(), "{}", broken.stderr);
+    assert_eq!(cli(&["wait", "provider"]).await.status, 0);
+}
+
+#[tokio::test]
+async fn every_subcommand_works_on_a_large_semaphore_in_redis() {
+    let server = RedisServer::start();
+    every_subcommand_works_on_a_large_semaphore(&server.url()).await;
+}
+
+#[tokio::test]
+async fn every_subcommand_works_on_a_large_semaphore_in_postgres() {
+    let server = PostgresServer::start();
+    every_subcommand_works_on_a_large_semaphore(&server.url()).await;
 }
