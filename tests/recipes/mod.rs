@@ -1,5 +1,5 @@
 //! The examples behind `docs/recipes.md`, run as several processes that share a Redis server, and the page's
-//! payment recipe on PostgreSQL.
+//! own code: the payment recipe on PostgreSQL, and the short recipes.
 
 mod catalog;
 mod instance;
@@ -7,4 +7,5 @@ mod leader;
 mod nightly_job;
 #[cfg(feature = "sqlx")]
 mod payments;
+mod short;
 mod single_flight;
