@@ -292,7 +292,8 @@ pub(crate) struct RunOptions {
     /// After the command exits with status 0, skip every `run --once` of this key for this long
     ///
     /// Add `--wait`, so that another host takes over if the first one fails or crashes. A command that was
-    /// interrupted by HUP, INT, QUIT or TERM does not count as completed, even if it exits with status 0.
+    /// interrupted by INT, QUIT, TERM or a terminal hangup does not count as completed, even if it exits with
+    /// status 0. Any other HUP counts as a reload, and not as an interruption.
     #[arg(long, value_parser = duration_arg, value_name = "DURATION", conflicts_with = "at_least")]
     pub(crate) once: Option<DurationArg>,
     /// Terminate the command if it is still running after this long, and exit with status 74 [default: no
@@ -306,6 +307,12 @@ pub(crate) struct RunOptions {
     /// [default: a sixth of the lease, at most 5s]
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     pub(crate) grace: Option<Duration>,
+    /// Forward INT, QUIT, TERM and a terminal hangup to the command alone, and not to its descendants
+    ///
+    /// Use this for a scheduler that lets its running jobs finish before it exits. The descendants are still
+    /// terminated once the command has exited, if the lock is lost, and when `--max-hold` elapses.
+    #[arg(long)]
+    pub(crate) signal_command_only: bool,
     /// The exit status if the key is held by someone else, or the job was already completed
     #[arg(short = 'E', long, default_value_t = BUSY, value_name = "STATUS")]
     pub(crate) conflict_exit_code: u8,
@@ -322,15 +329,17 @@ pub(crate) struct RunOptions {
 
 const RUN_HELP: &str = "\
 Your command inherits standard input, output and error. Its environment has DISTLOCK_KEY, and DISTLOCK_FENCE \
-with --fenced. It runs in a separate process group, to which distlock forwards HUP, INT, QUIT, TERM, USR1, USR2 \
-and TSTP.
+with --fenced. It runs in a separate process group.
 
 If the lock is lost, or the lease is about to expire because it cannot be renewed, distlock sends SIGTERM to your \
 command and all of its descendants. SIGKILL follows after the grace period, and before the lease expires.
 
-HUP, INT, QUIT and TERM are also forwarded to all descendants. Once your command has exited, distlock terminates \
-the remaining ones, and only then releases the lock. If your command exits without being interrupted, its \
-background processes keep running.
+distlock forwards HUP, USR1 and USR2 to your command alone, so a reload does not disturb its children. INT, QUIT \
+and TERM go to all descendants too, and so does HUP if the terminal has hung up. With --signal-command-only, these \
+also go to your command alone. TSTP always suspends all descendants.
+
+If your command exits after distlock has forwarded a signal other than TSTP, distlock terminates the remaining \
+descendants, and only then releases the lock. Otherwise your command's background processes keep running.
 
 Only on Linux can distlock find descendants that have left the process group, such as a step under `timeout`. On \
 other systems, use `timeout --foreground` or --max-hold.

@@ -49,6 +49,8 @@ impl Group {
         }
         closed_streams::close_on_exec();
         let mut descendants = Descendants::track();
+        // A terminal cannot be opened after a hangup, which may come as soon as the command runs.
+        let terminal = Terminal::open();
         let child = command.spawn()?;
         let pid = pid_of(&child).ok_or_else(|| io::Error::other("the command has no process ID"))?;
         let guard = exec::guard_command(pid).and_then(|guard| {
@@ -68,7 +70,7 @@ impl Group {
         if let (Some(descendants), Some(guard)) = (&mut descendants, guard.as_ref().and_then(pid_of)) {
             descendants.exclude(guard);
         }
-        Ok(Self { child, pid, guard, descendants, terminal: Terminal::open() })
+        Ok(Self { child, pid, guard, descendants, terminal })
     }
 
     /// Waits for the command to exit.
@@ -76,8 +78,15 @@ impl Group {
         self.child.wait().await
     }
 
+    /// Sends a signal to the command alone, unless it has been reaped.
+    pub(super) fn signal_command(&self, signal: Signal) {
+        if let Some(command) = pid_of(&self.child) {
+            let _ = kill_process(command, signal);
+        }
+    }
+
     /// Sends a signal to the group. Errors are ignored, because the group may already be empty.
-    pub(super) fn signal(&self, signal: Signal) {
+    fn signal(&self, signal: Signal) {
         let _ = kill_process_group(self.pid, signal);
     }
 
@@ -123,6 +132,11 @@ impl Group {
             }
             None => test_kill_process_group(self.pid) == Err(Errno::PERM),
         }
+    }
+
+    /// Returns `true` if the command was started in a terminal that has hung up since.
+    pub(super) fn has_lost_terminal(&self) -> bool {
+        self.terminal.as_ref().is_some_and(Terminal::has_hung_up)
     }
 
     /// Handles a stopped command as a shell's job control would. If the command tried to use the terminal,

@@ -224,9 +224,10 @@ async fn run_locked(
         Some(Stop::MaxHold) => {
             format!("lock on `{}` reached its --max-hold limit", options.key.escape_debug())
         }
-        None | Some(Stop::Interrupted) => {
+        None | Some(Stop::Interrupted | Stop::Signalled) => {
             let exit = exit.ok_or_else(|| Failure::io("failed to get the command's exit status"))?;
-            return Ok(Finished { status: child::status(exit), is_interrupted: stop.is_some() });
+            let is_interrupted = matches!(stop, Some(Stop::Interrupted));
+            return Ok(Finished { status: child::status(exit), is_interrupted });
         }
     };
     let status = exit.map(|exit| format!(" ({exit})")).unwrap_or_default();

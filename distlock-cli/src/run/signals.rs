@@ -13,7 +13,8 @@ use tokio::signal::unix::{Signal as Stream, SignalKind, signal};
 const FORWARDED: [Signal; 7] =
     [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2, Signal::TSTP];
 
-/// The forwarded signals that tell the command to stop.
+/// The signals that can tell the command to stop. SIGHUP only does if the terminal has hung up, or if it kills the
+/// command. Otherwise it conventionally means "reload".
 pub(super) const INTERRUPTS: [Signal; 4] = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM];
 
 /// The signal handlers of this process.

@@ -34,8 +34,10 @@ pub(super) enum Stop {
     Lost { key: String },
     /// `--max-hold` elapsed.
     MaxHold,
-    /// The command received one of the [`INTERRUPTS`], and has exited.
+    /// The command was told to stop, and has exited.
     Interrupted,
+    /// The command has exited after another signal, such as SIGHUP for a reload. That signal may have been the reason.
+    Signalled,
 }
 
 /// Waits until the lock can be released.
@@ -54,7 +56,9 @@ pub(super) async fn supervise(
         group,
         deadline: Deadline::new(guard.remaining(), options.grace, now),
         hold_until: options.max_hold.and_then(|limit| now.checked_add(limit)),
-        interrupt: None,
+        signals_command_only: options.signal_command_only,
+        stop_at_exit: None,
+        broadcast: None,
         stop: None,
         killed_at: None,
         exit: None,
@@ -73,8 +77,12 @@ struct Supervisor<'a> {
     deadline: Deadline,
     /// When `--max-hold` elapses.
     hold_until: Option<Instant>,
-    /// The latest of the [`INTERRUPTS`] that the command has received.
-    interrupt: Option<Signal>,
+    /// Whether `--signal-command-only` is set.
+    signals_command_only: bool,
+    /// Why the descendants must stop when the command exits.
+    stop_at_exit: Option<Stop>,
+    /// The latest signal that was forwarded to all descendants.
+    broadcast: Option<Signal>,
     /// Set when the grace period starts.
     stop: Option<Stop>,
     /// When SIGKILL was first sent.
@@ -156,7 +164,9 @@ impl Supervisor<'_> {
 
     /// Returns `true` if the lock can go on protecting a process that survived SIGKILL.
     fn can_keep_lock(&self, now: Instant) -> bool {
-        matches!(self.stop, Some(Stop::Interrupted)) && self.guard.is_held() && !self.is_past_max_hold(now)
+        matches!(self.stop, Some(Stop::Interrupted | Stop::Signalled))
+            && self.guard.is_held()
+            && !self.is_past_max_hold(now)
     }
 
     fn survivor(&self) -> &'static str {
@@ -168,7 +178,7 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Records the command's exit. If the command was interrupted, starts the grace period of its descendants.
+    /// Records the command's exit. If the command has received a signal, starts the grace period of its descendants.
     async fn on_exit(&mut self, exit: Option<ExitStatus>, signals: &mut Signals) {
         (self.exit, self.has_exited) = (exit, true);
         // systemd signals every process of a unit, so the command can exit before a signal is seen here.
@@ -181,13 +191,14 @@ impl Supervisor<'_> {
         }
         // Ctrl-C bypasses this process while the command is in the foreground.
         let killed_by = exit.and_then(|exit| exit.signal());
-        let is_interrupted =
-            self.interrupt.is_some() || INTERRUPTS.iter().any(|signal| Some(signal.as_raw()) == killed_by);
+        if INTERRUPTS.iter().any(|signal| Some(signal.as_raw()) == killed_by) {
+            self.stop_at_exit = Some(Stop::Interrupted);
+        }
         // After a loss, the lease decides whether there is time for a grace period.
-        if is_interrupted && self.guard.is_held() && self.deadline.start_grace(Instant::now()) {
-            self.stop = Some(Stop::Interrupted);
+        if self.stop_at_exit.is_some() && self.guard.is_held() && self.deadline.start_grace(Instant::now()) {
+            self.stop = self.stop_at_exit.take();
             // Many programs skip their cleanup on a second SIGTERM.
-            if self.interrupt != Some(Signal::TERM) {
+            if self.broadcast != Some(Signal::TERM) {
                 self.group.terminate();
             }
         }
@@ -202,17 +213,31 @@ impl Supervisor<'_> {
                 self.group.signal_all(Signal::TSTP);
                 Group::suspend_self();
             }
-            SignalEvent::Forward(signal) if INTERRUPTS.contains(&signal) => {
-                self.interrupt = Some(signal);
-                self.group.signal_all(signal);
-            }
-            SignalEvent::Forward(signal) => self.group.signal(signal),
+            SignalEvent::Forward(signal) => self.forward(signal),
             SignalEvent::Continued if self.guard.is_held() => self.group.signal_all(Signal::CONT),
             SignalEvent::Continued => {}
             SignalEvent::Child => {
                 self.group.handle_stop();
                 self.group.reap_orphans();
             }
+        }
+    }
+
+    /// Forwards a signal. Only one that means "stop" also goes to the descendants, because most programs die of a
+    /// signal that they do not expect.
+    fn forward(&mut self, signal: Signal) {
+        let is_reload = signal == Signal::HUP && !self.group.has_lost_terminal();
+        let means_stop = INTERRUPTS.contains(&signal) && !is_reload;
+        if means_stop {
+            self.stop_at_exit = Some(Stop::Interrupted);
+        } else {
+            self.stop_at_exit.get_or_insert(Stop::Signalled);
+        }
+        if means_stop && !self.signals_command_only {
+            self.broadcast = Some(signal);
+            self.group.signal_all(signal);
+        } else {
+            self.group.signal_command(signal);
         }
     }
 }

@@ -4,6 +4,7 @@ use std::fs::File;
 
 use nix::sys::signal::{SigSet, Signal};
 use rustix::{
+    io::Errno,
     process::{Pid, getpgrp},
     termios::{tcgetpgrp, tcsetpgrp},
 };
@@ -38,6 +39,11 @@ impl Terminal {
         let is_taken = is_blocked && tcsetpgrp(&self.device, self.own_group).is_ok();
         let _ = stopping.thread_unblock();
         is_taken
+    }
+
+    /// Returns `true` if the terminal was closed, or its session has ended.
+    pub(super) fn has_hung_up(&self) -> bool {
+        matches!(tcgetpgrp(&self.device), Err(Errno::IO | Errno::NOTTY | Errno::NXIO))
     }
 
     fn is_foreground(&self, group: Pid) -> bool {

@@ -6,7 +6,7 @@
 use std::{path::Path, process::Stdio};
 
 use test_support::{RedisServer, eventually, in_time};
-use tokio::process::Command;
+use tokio::{io::AsyncWriteExt, process::Command};
 
 use crate::{
     SOON,
@@ -37,8 +37,9 @@ fn run(server: &RedisServer, options: &[&str], script: &str, step: &str) -> Comm
 #[tokio::test]
 async fn a_lost_lock_kills_all_descendants() {
     let server = RedisServer::start();
-    for script in ESCAPES {
-        let mut running = Running::start(&mut run(&server, &["--ttl", "3s"], script, STUBBORN)).await;
+    for (script, flags) in ESCAPES.into_iter().zip([&[][..], &["--signal-command-only"], &[]]) {
+        let options = [&["--ttl", "3s"], flags].concat();
+        let mut running = Running::start(&mut run(&server, &options, script, STUBBORN)).await;
         server.command::<()>(&["DEL", "lock:job"]).await;
         assert_eq!(running.rest().await, [""; 0], "{script}");
         let (status, messages) = running.exited().await;
@@ -68,6 +69,37 @@ async fn after_a_signal_the_next_holder_starts_when_all_descendants_are_gone() {
         assert!(!step.exists(), "{script}");
         next.release().await.unwrap();
         assert_eq!(running.exited().await.0, 143, "{script}");
+    }
+}
+
+#[tokio::test]
+async fn a_signal_for_the_command_alone_spares_its_jobs_until_it_exits() {
+    let server = RedisServer::start();
+    // The job is in the command's process group, and dies of any of these signals. It echoes its input.
+    let step = "echo ready; exec cat";
+    let flag = &["--signal-command-only"][..];
+    for (signal, number, flags) in
+        [("HUP", 1, &[][..]), ("USR1", 10, &[]), ("USR2", 12, &[]), ("TERM", 15, flag)]
+    {
+        if is_ignored(number) {
+            continue;
+        }
+        // The scheduler survives the first signal, and exits on the second.
+        let script = format!(
+            r#"trap 'trap "exit 0" {signal}; echo handled' {signal}; exec 3<&0; sh -c "$STEP" <&3 &
+            for _ in $(seq 2000); do sleep 0.05; done"#
+        );
+        let options = [&["--ttl", "2m", "--grace", "1m"], flags].concat();
+        let mut running = Running::start(run(&server, &options, &script, step).stdin(Stdio::piped())).await;
+        let mut input = running.child.stdin.take().unwrap();
+        running.signal(signal).await;
+        assert_eq!(running.line().await.as_deref(), Some("handled"), "{signal}");
+        input.write_all(b"still here\n").await.unwrap();
+        assert_eq!(running.line().await.as_deref(), Some("still here"), "{signal}");
+
+        running.signal(signal).await;
+        assert_eq!(running.rest().await, [""; 0], "{signal}");
+        assert_eq!(running.exited().await, (0, String::new()), "{signal}");
     }
 }
 

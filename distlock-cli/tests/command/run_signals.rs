@@ -48,7 +48,8 @@ async fn an_interrupted_command_is_not_recorded_as_completed() {
         let mut running = Running::start(&mut distlock_at(&server.url(), &arguments)).await;
         running.signal(signal).await;
         let (status, messages) = running.exited().await;
-        let is_interrupt = signal != "USR1";
+        // Without a terminal that has hung up, SIGHUP means "reload".
+        let is_interrupt = !["HUP", "USR1"].contains(&signal);
         assert_eq!((status, messages.contains("not recorded as completed")), (0, is_interrupt), "{messages}");
         let again =
             outcome(&mut distlock_at(&server.url(), &["run", signal, "--once", "20h", "--", "true"])).await;

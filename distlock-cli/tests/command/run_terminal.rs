@@ -3,7 +3,7 @@
 
 use std::{os::unix::process::ExitStatusExt, time::Duration};
 
-use test_support::{RedisServer, eventually};
+use test_support::{RedisServer, eventually, in_time};
 
 use crate::{SOON, run_signals::is_ignored, terminal::Screen};
 
@@ -53,6 +53,22 @@ async fn the_interrupt_key_ends_it_at_every_moment_of_its_start() {
         assert!(is_killed || status.code() == Some(130), "{milliseconds} ms: {status}, {}", screen.text());
         assert_eq!(server.keys().await, [""; 0], "{milliseconds} ms");
     }
+}
+
+#[tokio::test]
+async fn a_hangup_of_the_terminal_interrupts_the_command_and_its_descendants() {
+    if is_ignored(1) {
+        return;
+    }
+    let server = RedisServer::start();
+    // The shell only runs its trap once the inner command has exited.
+    let script = "trap 'exit 0' HUP; sh -c 'echo ready; exec sleep 100'";
+    let arguments = ["run", "order:42", "--once", "20h", "--", "sh", "-c", script];
+    let mut screen = Screen::distlock(&arguments, &server.url(), 24, 80);
+    screen.wait_for(|text| text.contains("ready")).await;
+    let mut distlock = screen.hang_up();
+    assert_eq!(in_time(SOON, distlock.wait()).await.unwrap().code(), Some(0));
+    assert_eq!(server.keys().await, [""; 0], "there is neither a lock nor a completion record");
 }
 
 #[tokio::test]
