@@ -52,7 +52,7 @@ async fn a_permit_or_a_reader_reads_few_leases_until_the_semaphore_is_nearly_ful
     let db = Database::start_with(&["autovacuum=off"]).await;
     hold_only(&db, "generate_series(0, 7999)").await;
     let (reply, rows) = cost(&db, "acquire", "first", 10_000, "NULL").await;
-    assert!(rows <= 33, "{rows} rows for {reply}");
+    assert!(rows <= 49, "{rows} rows for {reply}");
     for action in ["renew", "inspect", "keep", "break"] {
         let (reply, rows) = cost(&db, action, "first", 10_000, granted_permit(&reply)).await;
         assert!(reply != "no" && rows <= 4, "{rows} rows for {action}: {reply}");
@@ -66,12 +66,12 @@ async fn a_permit_or_a_reader_reads_few_leases_until_the_semaphore_is_nearly_ful
 }
 
 #[tokio::test]
-async fn a_full_semaphore_is_read_twice_by_an_acquire_and_not_at_all_by_a_release() {
+async fn a_full_semaphore_is_read_once_by_an_acquire_and_not_at_all_by_a_release() {
     let db = Database::start_with(&["autovacuum=off"]).await;
     hold_only(&db, "generate_series(0, 9999)").await;
     for waiter in ["first", "second"] {
         let (reply, rows) = cost(&db, "acquire", waiter, 10_000, "NULL").await;
-        assert!(reply.starts_with("busy") && rows <= 20_033, "{rows} rows for {reply}");
+        assert!(reply.starts_with("busy") && rows <= 10_200, "{rows} rows for {reply}");
     }
     let (reply, rows) = cost(&db, "release", "other 9876", 10_000, "9876").await;
     assert!(reply == "yes\nchannel first" && rows <= 4, "{rows} rows for {reply}");
@@ -82,7 +82,7 @@ async fn a_full_semaphore_is_read_twice_by_an_acquire_and_not_at_all_by_a_releas
     db.execute("DELETE FROM distlock.leases WHERE permit % 2 = 1").await;
     for caller in ["third", "second"] {
         let (reply, rows) = cost(&db, "acquire", caller, 10_000, "NULL").await;
-        assert!(reply.starts_with("granted") && rows <= 33, "{rows} rows for {reply}");
+        assert!(reply.starts_with("granted") && rows <= 49, "{rows} rows for {reply}");
     }
     assert_eq!(db.count("distlock.waiters").await, 0);
 }
@@ -104,6 +104,18 @@ async fn a_guess_does_not_take_the_permit_of_an_earlier_waiter_or_of_a_transacti
     db.execute("UPDATE distlock.waiters SET expires_at = now() + '1 h'").await;
     assert_eq!(wait(&store, &semaphore, &second).await, None);
     assert_eq!(wait(&store, &semaphore, &first).await, Some(64));
+}
+
+#[tokio::test]
+async fn expired_permits_are_reused_with_and_without_a_guess() {
+    let db = Database::start().await;
+    for (action, most_rows) in [("acquire", 55), ("acquire_again", 1000)] {
+        hold_only(&db, "generate_series(0, 299)").await;
+        db.execute("UPDATE distlock.leases SET expires_at = now() WHERE permit >= 70").await;
+        let (reply, rows) = cost(&db, action, "first", 300, "NULL").await;
+        assert!((70..300).contains(&granted_permit(&reply).parse().unwrap()), "{reply}");
+        assert!(rows <= most_rows, "{rows} rows for {action}");
+    }
 }
 
 /// Sends one request of a waiter, and returns the permit that it got.

@@ -54,11 +54,201 @@ BEGIN
   RETURNING fence INTO token;
 END $$;
 
--- Acquires a permit of a semaphore with more than 64 permits, without reading all of its leases. It tries 32 numbers from
+-- Acquires a permit of the key. `waited_us` is how long the caller has waited, or NULL if it does not wait.
+-- `reader_row` is the negative number of a reader, or NULL for any other caller.
+--
+-- This routine only reads the permits below 64. The arguments with a default describe the others, and come from
+-- `take_any_permit_@`.
+--
+-- Replies `granted <permit> <free permits> <grant> <fence>` or `busy <remaining ms> <retry ms> <kept> <holder>`. A
+-- retry time means that the key can become available without a notification. `kept` is `t` if an open transaction keeps
+-- a lease that has ended. The transaction is not identified, because `pg_locks` is too expensive for every poll.
+CREATE OR REPLACE FUNCTION distlock.take_permit_@(
+  key_id bytea, lock_key bytea, caller text, moment timestamptz, lease_ms bigint, permit_count bigint,
+  reader_row bigint, is_fenced boolean, waited_us bigint, own_channel text,
+  high_taken bigint DEFAULT 0,
+  first_free_high int DEFAULT 64,
+  remaining interval DEFAULT NULL,
+  -- When a permit last changed hands.
+  changed_at timestamptz DEFAULT NULL,
+  -- Whether an open transaction keeps a lease that has ended.
+  is_pinned boolean DEFAULT false
+) RETURNS text
+LANGUAGE plpgsql AS $$
+DECLARE
+  lease distlock.leases;
+  other_reader distlock.leases;
+  entry distlock.waiters;
+  taken bigint[] := '{}';
+  holder text;
+  free_permit int := 0;
+  arrival timestamptz;
+  ahead int;
+  retry_ms bigint;
+BEGIN
+  -- A reader is only kept out by permit 0, and looks for its own row. Other callers look at all readers.
+  FOR lease IN
+    SELECT * FROM distlock.leases
+    WHERE id = key_id AND permit BETWEEN coalesce(reader_row, -9223372036854775807) AND coalesce(reader_row, -1)
+    UNION ALL
+    SELECT * FROM distlock.leases WHERE id = key_id AND permit BETWEEN 0 AND least(permit_count, 64) - 1
+  LOOP
+    IF lease.expires_at <= moment THEN
+      CONTINUE WHEN distlock.vacate_@(key_id, lease.permit, moment);
+      is_pinned := true;
+      changed_at := greatest(changed_at, lease.expires_at);
+    ELSIF lease.owner = caller AND NOT lease.is_released THEN
+      -- The request was sent twice.
+      UPDATE distlock.leases SET expires_at = moment + lease_ms * interval '1 ms'
+      WHERE id = key_id AND permit = lease.permit;
+      -- Otherwise the lease has just expired, and a sweep has deleted it.
+      CONTINUE WHEN NOT FOUND;
+      RETURN format('granted %s  %s %s', greatest(lease.permit, 0), lease.grant_id, lease.fence);
+    ELSE
+      remaining := least(remaining, lease.expires_at - moment);
+      changed_at := greatest(changed_at, lease.acquired_at);
+    END IF;
+    IF greatest(lease.permit, 0) <> ALL (taken) THEN
+      taken := taken || greatest(lease.permit, 0);
+    END IF;
+    holder := coalesce(holder, distlock.holder_@(lease));
+  END LOOP;
+  IF reader_row IS NOT NULL AND holder IS NULL THEN
+    SELECT * INTO other_reader FROM distlock.leases WHERE id = key_id AND permit < 0 AND expires_at > moment LIMIT 1;
+    -- If the reader has to wait for a writer, these describe who holds the key.
+    holder := distlock.holder_@(other_reader);
+    remaining := other_reader.expires_at - moment;
+    changed_at := other_reader.acquired_at;
+  END IF;
+  WHILE free_permit = ANY (taken) LOOP
+    free_permit := CASE WHEN free_permit = 63 THEN first_free_high ELSE free_permit + 1 END;
+  END LOOP;
+
+  -- Free permits belong to the waiters that have waited longest, if their own limit lets them use one. Readers
+  -- do not have to wait for each other.
+  SELECT * INTO entry FROM distlock.waiters WHERE id = key_id AND owner = caller;
+  arrival := coalesce(entry.waiting_since, moment - coalesce(waited_us, 0) * interval '1 us');
+  SELECT count(*) INTO ahead FROM distlock.waiters
+  WHERE id = key_id AND expires_at > moment AND (waiting_since, owner) < (arrival, caller)
+    AND (greatest(permits, 1) > free_permit OR free_permit = permit_count)
+    AND (permits > 0 OR reader_row IS NULL);
+
+  IF permit_count - high_taken - cardinality(taken) > ahead THEN
+    DELETE FROM distlock.waiters WHERE id = key_id AND (owner = caller OR expires_at <= moment);
+    INSERT INTO distlock.leases
+      (acquired_at, expires_at, ttl_ms, fence, grant_id, permit, is_released, was_queued, id, key, owner)
+    VALUES (
+      coalesce(other_reader.acquired_at, moment), moment + lease_ms * interval '1 ms', lease_ms,
+      CASE WHEN is_fenced THEN distlock.next_fence_@(key_id, moment) END,
+      gen_random_uuid(), coalesce(reader_row, free_permit), false, entry.owner IS NOT NULL, key_id, lock_key, caller
+    )
+    RETURNING * INTO lease;
+    RETURN format(
+      'granted %s %s %s %s', free_permit, permit_count - high_taken - cardinality(taken) - 1, lease.grant_id, lease.fence
+    );
+  END IF;
+
+  IF waited_us IS NOT NULL THEN
+    -- An entry lasts for three of the waiter's heartbeats. It is refreshed once a second, so most polls only read.
+    IF (entry.expires_at > moment + interval '2.6 s' AND entry.channel IS NOT DISTINCT FROM own_channel) IS NOT TRUE THEN
+      INSERT INTO distlock.waiters (waiting_since, expires_at, permits, is_notified, id, owner, channel)
+      VALUES (
+        arrival, moment + interval '3.6 s', CASE WHEN reader_row IS NULL THEN permit_count ELSE 0 END, false,
+        key_id, caller, own_channel
+      )
+      ON CONFLICT (id, owner) DO UPDATE
+      SET expires_at = excluded.expires_at, is_notified = false, channel = excluded.channel;
+    END IF;
+    -- Nobody reports the end of a user's transaction. A long hold tends to last longer, so the first waiter polls
+    -- after an eighth of the hold so far, and waiters further back poll less often.
+    -- A notification queue that is filling up will soon reject the notification.
+    IF own_channel IS NULL OR is_pinned OR pg_notification_queue_usage() > 0.5 THEN
+      retry_ms := least(250, (1 + ahead) * least(50, greatest(1, distlock.millis_@(moment - changed_at) / 8)));
+    ELSIF high_taken + cardinality(taken) < permit_count AND other_reader.id IS NULL THEN
+      -- It is an earlier waiter's turn. If that waiter is dead, nobody reports that its entry has expired.
+      retry_ms := 250;
+    END IF;
+  ELSIF is_pinned THEN
+    retry_ms := 1;
+  END IF;
+  RETURN format('busy %s %s %s %s', distlock.millis_@(remaining), retry_ms, is_pinned, holder);
+END $$;
+
+-- Returns the lowest number from `lowest` upwards that is missing from an ascending array, by binary search.
+CREATE OR REPLACE FUNCTION distlock.first_gap_@(numbers bigint[], lowest int) RETURNS int
+LANGUAGE plpgsql IMMUTABLE AS $$
+DECLARE
+  -- The gap comes after at least `fewest` and at most `most` numbers.
+  fewest int := 0;
+  most int := cardinality(numbers);
+  middle int;
+BEGIN
+  WHILE fewest < most LOOP
+    middle := (fewest + most) / 2;
+    IF numbers[middle + 1] = lowest + middle THEN
+      fewest := middle + 1;
+    ELSE
+      most := middle;
+    END IF;
+  END LOOP;
+  RETURN lowest + fewest;
+END $$;
+
+-- Acquires the lowest free permit of a semaphore with more than 64 permits, and replies as `take_permit_@` does. It reads
+-- all leases, with one aggregate, because a loop would be several times slower.
+CREATE OR REPLACE FUNCTION distlock.take_any_permit_@(
+  key_id bytea, lock_key bytea, caller text, moment timestamptz, lease_ms bigint, permit_count bigint,
+  is_fenced boolean, waited_us bigint, own_channel text
+) RETURNS text
+LANGUAGE plpgsql AS $$
+DECLARE
+  high record;
+  repeated distlock.leases;
+  taken bigint[];
+  is_pinned boolean := false;
+BEGIN
+  SELECT
+    array_agg(permit) FILTER (WHERE expires_at > moment) AS live,
+    array_agg(permit) FILTER (WHERE expires_at <= moment) AS expired,
+    min(permit) FILTER (WHERE owner = caller AND expires_at > moment AND NOT is_released) AS own,
+    min(expires_at) FILTER (WHERE expires_at > moment) AS first_expiry,
+    max(acquired_at) AS changed_at
+  INTO high
+  FROM (
+    SELECT permit, owner, acquired_at, expires_at, is_released FROM distlock.leases
+    WHERE id = key_id AND permit BETWEEN 64 AND permit_count - 1 ORDER BY permit
+  ) AS leases;
+
+  IF high.own IS NOT NULL THEN
+    -- The request was sent twice.
+    UPDATE distlock.leases SET expires_at = moment + lease_ms * interval '1 ms' WHERE id = key_id AND permit = high.own
+    RETURNING * INTO repeated;
+    IF FOUND THEN
+      RETURN format('granted %s  %s %s', repeated.permit, repeated.grant_id, repeated.fence);
+    END IF;
+  END IF;
+
+  taken := coalesce(high.live, '{}');
+  IF high.expired IS NOT NULL THEN
+    taken := ARRAY(
+      SELECT unnest(taken)
+      UNION ALL
+      SELECT permit FROM unnest(high.expired) AS permit WHERE NOT distlock.vacate_@(key_id, permit, moment)
+      ORDER BY 1
+    );
+    is_pinned := cardinality(taken) > coalesce(cardinality(high.live), 0);
+  END IF;
+  RETURN distlock.take_permit_@(
+    key_id, lock_key, caller, moment, lease_ms, permit_count, NULL, is_fenced, waited_us, own_channel,
+    cardinality(taken), distlock.first_gap_@(taken, 64), high.first_expiry - moment, high.changed_at, is_pinned
+  );
+END $$;
+
+-- Acquires a permit of a semaphore with more than 64 permits, without reading all of its leases. It tries 48 numbers from
 -- 64 upwards, which leaves the lower ones to small semaphores and to version 1 for as long as possible.
 --
--- Replies as `take_permit_@` does to a grant, or with NULL if that routine has to decide. The number of free permits
--- is an estimate, which is only good enough for admitting more waiters.
+-- Replies as `take_permit_@` does to a grant, or with NULL if `take_any_permit_@` has to decide. The number of free
+-- permits is an estimate, which is only good enough for admitting more waiters.
 CREATE OR REPLACE FUNCTION distlock.guess_permit_@(
   key_id bytea, lock_key bytea, caller text, moment timestamptz, lease_ms bigint, permit_count bigint, waited_us bigint
 ) RETURNS text
@@ -66,7 +256,7 @@ LANGUAGE plpgsql AS $$
 DECLARE
   -- An owner always gets the same numbers, so a repeated request finds its lease.
   guesses constant bigint[] := ARRAY(
-    SELECT DISTINCT 64 + abs(hashtextextended(caller, seed) % (permit_count - 64)) FROM generate_series(1, 32) AS seed
+    SELECT DISTINCT 64 + abs(hashtextextended(caller, seed) % (permit_count - 64)) FROM generate_series(1, 48) AS seed
   );
   free bigint[] := guesses;
   expired bigint[];
@@ -113,162 +303,6 @@ BEGIN
     CASE WHEN waited_us IS NOT NULL THEN (cardinality(free) - 1) * (permit_count - 64) / cardinality(guesses) END,
     new_grant
   );
-END $$;
-
--- Sums up the leases of the permits from 64 to below `permit_count`, and finds the lowest of those that has no lease.
-CREATE OR REPLACE FUNCTION distlock.count_high_permits_@(
-  key_id bytea, permit_count bigint, moment timestamptz,
-  OUT taken bigint, OUT first_free bigint, OUT remaining interval, OUT changed_at timestamptz
-)
-LANGUAGE plpgsql AS $$
-DECLARE
-  permits bigint[];
-  above bigint;
-  middle bigint;
-BEGIN
-  SELECT count(*), array_agg(permit), min(expires_at) FILTER (WHERE expires_at > moment) - moment, max(acquired_at)
-  INTO taken, permits, remaining, changed_at
-  FROM (
-    SELECT permit, expires_at, acquired_at FROM distlock.leases
-    WHERE id = key_id AND permit BETWEEN 64 AND permit_count - 1 ORDER BY permit
-  ) AS leases;
-  -- A binary search for the first gap, which costs much less than a window function.
-  first_free := 64;
-  above := 64 + taken;
-  WHILE first_free < above LOOP
-    middle := (first_free + above) / 2;
-    IF permits[middle - 63] = middle THEN
-      first_free := middle + 1;
-    ELSE
-      above := middle;
-    END IF;
-  END LOOP;
-END $$;
-
--- Acquires the lowest free permit of the key. `waited_us` is how long the caller has waited, or NULL if it does not
--- wait. `reader_row` is the negative number of a reader, or NULL for any other caller.
---
--- Replies `granted <permit> <free permits> <grant> <fence>` or `busy <remaining ms> <retry ms> <kept> <holder>`. A
--- retry time means that the key can become available without a notification. `kept` is `t` if an open transaction keeps
--- a lease that has ended. The transaction is not identified, because `pg_locks` is too expensive for every poll.
-CREATE OR REPLACE FUNCTION distlock.take_permit_@(
-  key_id bytea, lock_key bytea, caller text, moment timestamptz, lease_ms bigint, permit_count bigint,
-  reader_row bigint, is_fenced boolean, waited_us bigint, own_channel text
-) RETURNS text
-LANGUAGE plpgsql AS $$
-DECLARE
-  lease distlock.leases;
-  other_reader distlock.leases;
-  entry distlock.waiters;
-  -- The permits below 64 that have a lease.
-  taken bigint[] := '{}';
-  high record;
-  free_count bigint;
-  holder text;
-  remaining interval;
-  -- When a permit last changed hands.
-  changed_at timestamptz;
-  -- Whether an open transaction keeps a lease that has ended.
-  is_pinned boolean := false;
-  free_permit int := 0;
-  arrival timestamptz := moment - coalesce(waited_us, 0) * interval '1 us';
-  ahead int;
-  retry_ms bigint;
-BEGIN
-  -- A reader is only kept out by permit 0, and looks for its own row. Other callers look at all readers. This loop is
-  -- too slow for thousands of permits, so the leases from 64 upwards are only counted, unless they need a change.
-  FOR lease IN
-    SELECT * FROM distlock.leases
-    WHERE id = key_id AND permit BETWEEN coalesce(reader_row, -9223372036854775807) AND coalesce(reader_row, -1)
-    UNION ALL
-    SELECT * FROM distlock.leases
-    WHERE id = key_id AND permit BETWEEN 0 AND permit_count - 1 AND (permit < 64 OR expires_at <= moment OR owner = caller)
-  LOOP
-    IF lease.expires_at <= moment THEN
-      CONTINUE WHEN distlock.vacate_@(key_id, lease.permit, moment);
-      is_pinned := true;
-      changed_at := greatest(changed_at, lease.expires_at);
-    ELSIF lease.owner = caller AND NOT lease.is_released THEN
-      -- The request was sent twice.
-      UPDATE distlock.leases SET expires_at = moment + lease_ms * interval '1 ms'
-      WHERE id = key_id AND permit = lease.permit;
-      -- Otherwise the lease has just expired, and a sweep has deleted it.
-      CONTINUE WHEN NOT FOUND;
-      RETURN format('granted %s  %s %s', greatest(lease.permit, 0), lease.grant_id, lease.fence);
-    ELSE
-      remaining := least(remaining, lease.expires_at - moment);
-      changed_at := greatest(changed_at, lease.acquired_at);
-    END IF;
-    IF lease.permit < 64 AND greatest(lease.permit, 0) <> ALL (taken) THEN
-      taken := taken || greatest(lease.permit, 0);
-    END IF;
-    holder := coalesce(holder, distlock.holder_@(lease));
-  END LOOP;
-  IF reader_row IS NOT NULL AND holder IS NULL THEN
-    SELECT * INTO other_reader FROM distlock.leases WHERE id = key_id AND permit < 0 AND expires_at > moment LIMIT 1;
-    -- If the reader has to wait for a writer, these describe who holds the key.
-    holder := distlock.holder_@(other_reader);
-    remaining := other_reader.expires_at - moment;
-    changed_at := other_reader.acquired_at;
-  END IF;
-  WHILE free_permit = ANY (taken) LOOP
-    free_permit := free_permit + 1;
-  END LOOP;
-  free_count := permit_count - cardinality(taken);
-  IF permit_count > 64 THEN
-    high := distlock.count_high_permits_@(key_id, permit_count, moment);
-    free_count := free_count - high.taken;
-    free_permit := CASE WHEN free_permit < 64 THEN free_permit ELSE high.first_free END;
-    remaining := least(remaining, high.remaining);
-    changed_at := greatest(changed_at, high.changed_at);
-  END IF;
-
-  -- Free permits belong to the waiters that have waited longest, if their own limit lets them use one. Readers
-  -- do not have to wait for each other.
-  SELECT * INTO entry FROM distlock.waiters WHERE id = key_id AND owner = caller;
-  arrival := coalesce(entry.waiting_since, arrival);
-  SELECT count(*) INTO ahead FROM distlock.waiters
-  WHERE id = key_id AND expires_at > moment AND (waiting_since, owner) < (arrival, caller)
-    AND (greatest(permits, 1) > free_permit OR free_permit = permit_count)
-    AND (permits > 0 OR reader_row IS NULL);
-
-  IF free_count > ahead THEN
-    DELETE FROM distlock.waiters WHERE id = key_id AND (owner = caller OR expires_at <= moment);
-    INSERT INTO distlock.leases
-      (acquired_at, expires_at, ttl_ms, fence, grant_id, permit, is_released, was_queued, id, key, owner)
-    VALUES (
-      coalesce(other_reader.acquired_at, moment), moment + lease_ms * interval '1 ms', lease_ms,
-      CASE WHEN is_fenced THEN distlock.next_fence_@(key_id, moment) END,
-      gen_random_uuid(), coalesce(reader_row, free_permit), false, entry.owner IS NOT NULL, key_id, lock_key, caller
-    )
-    RETURNING * INTO lease;
-    RETURN format('granted %s %s %s %s', free_permit, free_count - 1, lease.grant_id, lease.fence);
-  END IF;
-
-  IF waited_us IS NOT NULL THEN
-    -- An entry lasts for three of the waiter's heartbeats. It is refreshed once a second, so most polls only read.
-    IF (entry.expires_at > moment + interval '2.6 s' AND entry.channel IS NOT DISTINCT FROM own_channel) IS NOT TRUE THEN
-      INSERT INTO distlock.waiters (waiting_since, expires_at, permits, is_notified, id, owner, channel)
-      VALUES (
-        arrival, moment + interval '3.6 s', CASE WHEN reader_row IS NULL THEN permit_count ELSE 0 END, false,
-        key_id, caller, own_channel
-      )
-      ON CONFLICT (id, owner) DO UPDATE
-      SET expires_at = excluded.expires_at, is_notified = false, channel = excluded.channel;
-    END IF;
-    -- Nobody reports the end of a user's transaction. A long hold tends to last longer, so the first waiter polls
-    -- after an eighth of the hold so far, and waiters further back poll less often.
-    -- A notification queue that is filling up will soon reject the notification.
-    IF own_channel IS NULL OR is_pinned OR pg_notification_queue_usage() > 0.5 THEN
-      retry_ms := least(250, (1 + ahead) * least(50, greatest(1, distlock.millis_@(moment - changed_at) / 8)));
-    ELSIF free_count > 0 AND other_reader.id IS NULL THEN
-      -- It is an earlier waiter's turn. If that waiter is dead, nobody reports that its entry has expired.
-      retry_ms := 250;
-    END IF;
-  ELSIF is_pinned THEN
-    retry_ms := 1;
-  END IF;
-  RETURN format('busy %s %s %s %s', distlock.millis_@(remaining), retry_ms, is_pinned, holder);
 END $$;
 
 -- Marks the waiters whose turn has come as notified, and returns them: all readers ahead of the first writer, or else
@@ -690,15 +724,19 @@ BEGIN
       reply := CASE WHEN must_flush THEN 'yes' ELSE 'no' END;
 
     WHEN 'acquire', 'acquire_again' THEN
-      reply := coalesce(
-        -- A request whose reply was lost may have been granted any permit, so its repetition must read all leases.
-        CASE WHEN permit_count > 64 AND action = 'acquire' AND NOT is_fenced THEN
-          distlock.guess_permit_@(key_id, lock_key, caller, moment, lease_ms, permit_count, waited_us)
-        END,
-        distlock.take_permit_@(
+      IF permit_count <= 64 THEN
+        reply := distlock.take_permit_@(
           key_id, lock_key, caller, moment, lease_ms, permit_count, lease_permit, is_fenced, waited_us, own_channel
-        )
-      );
+        );
+      ELSE
+        reply := coalesce(
+          -- A request whose reply was lost may have been granted any permit, so its repetition must read all leases.
+          CASE WHEN action = 'acquire' AND NOT is_fenced THEN
+            distlock.guess_permit_@(key_id, lock_key, caller, moment, lease_ms, permit_count, waited_us)
+          END,
+          distlock.take_any_permit_@(key_id, lock_key, caller, moment, lease_ms, permit_count, is_fenced, waited_us, own_channel)
+        );
+      END IF;
       must_flush := starts_with(reply, 'granted');
 
     WHEN 'acquire_unless_done' THEN
@@ -1035,12 +1073,16 @@ BEGIN
       RETURN concat('granted 0 ', permit_count - 1, ' ', new_grant);
     END IF;
   END IF;
-  reply := coalesce(
-    CASE WHEN permit_count > 64 AND NOT is_fenced THEN
-      distlock.guess_permit_@(key_id, lock_key, caller, moment, lease_ms, permit_count, waited_us)
-    END,
-    distlock.take_permit_@(key_id, lock_key, caller, moment, lease_ms, permit_count, NULL, is_fenced, waited_us, own_channel)
-  );
+  IF permit_count <= 64 THEN
+    reply := distlock.take_permit_@(
+      key_id, lock_key, caller, moment, lease_ms, permit_count, NULL, is_fenced, waited_us, own_channel
+    );
+  ELSE
+    reply := coalesce(
+      CASE WHEN NOT is_fenced THEN distlock.guess_permit_@(key_id, lock_key, caller, moment, lease_ms, permit_count, waited_us) END,
+      distlock.take_any_permit_@(key_id, lock_key, caller, moment, lease_ms, permit_count, is_fenced, waited_us, own_channel)
+    );
+  END IF;
   IF starts_with(reply, 'busy') THEN
     PERFORM set_config('synchronous_commit', 'off', true);
   END IF;
