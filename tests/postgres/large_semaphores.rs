@@ -16,9 +16,13 @@ const ROWS_READ: &str =
 
 /// Replaces all leases with those of the key `k` for these values of the `permit` column.
 async fn hold_only(db: &Database, permits: &str) {
+    db.execute("TRUNCATE distlock.leases, distlock.waiters").await;
+    hold(db, permits).await;
+}
+
+async fn hold(db: &Database, permits: &str) {
     db.execute(&format!(
-        "TRUNCATE distlock.leases, distlock.waiters;
-        INSERT INTO distlock.leases (acquired_at, expires_at, ttl_ms, grant_id, permit, is_released, was_queued, id, key, owner)
+        "INSERT INTO distlock.leases (acquired_at, expires_at, ttl_ms, grant_id, permit, is_released, was_queued, id, key, owner)
         SELECT now(), now() + '1 h', 1, gen_random_uuid(), permit, false, false, sha256('shop:k'), 'shop:k', 'other ' || permit
         FROM {permits} AS permits (permit)"
     ))
@@ -50,7 +54,10 @@ fn granted_permit(reply: &str) -> &str {
 #[tokio::test]
 async fn a_permit_or_a_reader_reads_few_leases_until_the_semaphore_is_nearly_full() {
     let db = Database::start_with(&["autovacuum=off"]).await;
-    hold_only(&db, "generate_series(0, 7999)").await;
+    // The server keeps the plans that it makes while the table is small.
+    hold_only(&db, "generate_series(0, 1)").await;
+    cost(&db, "acquire", "early", 10_000, "NULL").await;
+    hold(&db, "(SELECT generate_series(0, 6999) EXCEPT SELECT permit FROM distlock.leases)").await;
     let (reply, rows) = cost(&db, "acquire", "first", 10_000, "NULL").await;
     assert!(rows <= 49, "{rows} rows for {reply}");
     for action in ["renew", "inspect", "keep", "break"] {

@@ -266,8 +266,12 @@ DECLARE
   was_queued boolean;
   new_grant constant uuid := gen_random_uuid();
 BEGIN
-  -- The first holder of a free key has permit 0.
-  FOR lease IN SELECT permit, owner, expires_at FROM distlock.leases WHERE id = key_id AND permit = ANY (guesses || 0::bigint) LOOP
+  -- The first holder of a free key has permit 0. With `= ANY`, a plan that was made for a small table reads all leases.
+  FOR lease IN
+    SELECT guessed.* FROM unnest(guesses || 0::bigint) AS guess, LATERAL (
+      SELECT permit, owner, expires_at FROM distlock.leases WHERE id = key_id AND permit = guess LIMIT 1
+    ) AS guessed
+  LOOP
     IF lease.owner = caller THEN
       RETURN NULL;
     ELSIF lease.expires_at > moment THEN
