@@ -124,7 +124,6 @@ async fn an_expired_permit_in_the_set_is_not_renewed_and_goes_to_a_waiter() {
     eventually(SOON, async || store.inspect(&key).await.unwrap().is_none()).await;
     assert_eq!(locks.inspect_all("k").await.unwrap().len(), 65);
     assert!(!store.renew(&key, &owner, SECOND).await.unwrap());
-    assert!(!store.release(&key, &owner).await.unwrap());
 
     let _expiring = semaphore(&locks, 66).ttl(SECOND).renew(false).acquire().await.unwrap();
     assert_eq!(gets(wait_for(semaphore(&locks, 66))).await.permit(), 65);

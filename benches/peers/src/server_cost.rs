@@ -41,7 +41,7 @@ const fn alone(name: &'static str, request: fn(LockRequest) -> LockRequest) -> C
     Case { name, request, holders: 0, managers: 1, leaves: Leaves::Oldest }
 }
 
-const CASES: [Case; 8] = [
+const CASES: [Case; 10] = [
     alone("a plain lock", |lock| lock),
     alone("an idle semaphore of 5", |lock| lock.permits(5)),
     alone("an idle semaphore of 64", |lock| lock.permits(64)),
@@ -58,7 +58,9 @@ const CASES: [Case; 8] = [
         ..alone("10,000 permits, 9,000 holders", |lock| lock.permits(10_000))
     },
     alone("a reader, alone", LockRequest::shared),
-    Case { holders: 100, ..alone("a reader beside 100, the oldest leaving first", LockRequest::shared) },
+    Case { holders: 1, ..alone("a reader beside 1, the oldest leaving first", LockRequest::shared) },
+    Case { holders: 100, ..alone("the same beside 100", LockRequest::shared) },
+    Case { holders: 1000, ..alone("the same beside 1,000", LockRequest::shared) },
 ];
 
 pub fn run() -> Outcome<()> {
@@ -67,8 +69,8 @@ pub fn run() -> Outcome<()> {
         println!("| one acquire and release | server instructions | relative to a plain lock |");
         println!("| --- | --- | --- |");
         let mut plain = None;
-        for case in &CASES {
-            let cost = cost_of(case, &server).await?;
+        for (index, case) in CASES.iter().enumerate() {
+            let cost = cost_of(case, &format!("order:{index}"), &server).await?;
             println!("| {} | {} | {:.2} |", case.name, number(cost), cost / *plain.get_or_insert(cost));
         }
         println!("\nscripts per call in a backlog of 600, a tenth of them writers: {:.2}", backlog().await?);
@@ -76,12 +78,12 @@ pub fn run() -> Outcome<()> {
     })
 }
 
-async fn cost_of(case: &Case, server: &Profiled) -> Outcome<f64> {
+async fn cost_of(case: &Case, key: &str, server: &Profiled) -> Outcome<f64> {
     let mut requests = Vec::new();
     for _ in 0..case.managers {
         let builder = LockManager::builder().url(&server.url).ttl(TTL);
         let locks = builder.connect_timeout(TTL).response_timeout(TTL).connect().await?;
-        requests.push((case.request)(locks.lock(case.name)).wait_forever());
+        requests.push((case.request)(locks.lock(key)).wait_forever());
     }
     let others = requests.iter().cycle().take(case.holders).map(|request| request.clone().acquire());
     let mut held: VecDeque<LockGuard> = try_join_all(others).await?.into();

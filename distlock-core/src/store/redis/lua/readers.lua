@@ -34,13 +34,6 @@ local function whole(number)
   return string.format('%.0f', number)
 end
 
--- Returns the value of a lock that is opened now. With the microseconds, these readers have another holder id than the ones before
--- them.
-local function new_stand_in()
-  local now_ms = math.floor(now / 1000)
-  return string.format('%08x-%04x-8%03x%s +', math.floor(now_ms / 65536), now_ms % 65536, now % 1000, STAND_IN)
-end
-
 -- This changes nothing, and is sent for three reasons: a replica rejects it, later writes succeed when the server is out of memory,
 -- and an ACL that denies it stops the script before anything has changed.
 redis.call('ZREM', KEYS[QUEUE], '')
@@ -78,7 +71,8 @@ if may_skip_queue and not redis.call('ZRANGE', KEYS[QUEUE], '0', '0')[1] then
       remaining_ms = whole(lock_ms)
     end
   else
-    redis.call('SET', KEYS[LOCK], new_stand_in(), 'PX', ttl)
+    -- The requester has not waited, so its token starts with the current time, followed by random digits.
+    redis.call('SET', KEYS[LOCK], string.sub(requester, 1, 18) .. STAND_IN .. ' +', 'PX', ttl)
   end
   -- Also if the lock's expiry stays, because the set is new if the server has evicted it.
   redis.call('PEXPIRE', KEYS[READERS], remaining_ms)
@@ -96,6 +90,13 @@ local PAGE = 32
 local SILENT_AFTER_US = 3600000
 -- A polling writer repeats its request at least every 250 ms. It does not remove its entry when it gives up.
 local POLLER_SILENT_AFTER_US = 1200000
+
+-- Returns the value of a lock that is opened now. With the microseconds, these readers have another holder id than the ones before
+-- them.
+local function new_stand_in()
+  local now_ms = math.floor(now / 1000)
+  return string.format('%08x-%04x-8%03x%s +', math.floor(now_ms / 65536), now_ms % 65536, now % 1000, STAND_IN)
+end
 
 local function run_queue(releaser)
   return queue({unpack(KEYS, 1, READERS - 1)}, {releaser, unpack(ARGV, 3)})
