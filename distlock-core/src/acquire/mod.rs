@@ -154,6 +154,7 @@ impl Call<'_> {
                     waited: self.began.elapsed(),
                     remaining,
                     holder,
+                    is_limit_zero: false,
                 }
             }
         }

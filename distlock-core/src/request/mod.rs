@@ -679,12 +679,13 @@ impl LockRequest {
         let key = self.validate()?;
         let Self { manager, name, options, .. } = &*self;
         if options.permits == 0 {
-            // Waiting cannot help, because this call's limit never changes. `Display` recognises these values.
+            // Waiting cannot help, because this call's limit never changes.
             return Err(LockError::Busy {
                 key: name.clone(),
                 waited: Duration::ZERO,
                 remaining: None,
                 holder: None,
+                is_limit_zero: true,
             });
         }
         let keeper = manager.keeper().map_err(|error| misuse(name, error.to_string()))?;

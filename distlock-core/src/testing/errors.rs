@@ -39,7 +39,13 @@ pub fn busy(key: impl Into<String>) -> LockError {
     let (key, remaining) = (key.into(), Some(DEFAULT_TTL));
     let mut holder = Holder::unknown(&key).with_remaining(remaining);
     holder.label = Some("other-host:4242".to_owned());
-    LockError::Busy { key, waited: Duration::ZERO, remaining, holder: Some(Box::new(holder)) }
+    LockError::Busy {
+        key,
+        waited: Duration::ZERO,
+        remaining,
+        holder: Some(Box::new(holder)),
+        is_limit_zero: false,
+    }
 }
 
 /// Creates a [`LockError::AlreadyDone`] for work that `other-host:4242` completed. The completion record has

@@ -227,7 +227,13 @@ pub(super) mod tests {
 
     fn busy(remaining: Option<Duration>) -> LockError {
         let holder = Some(Box::new(Holder::new(KEY, &OwnerToken::random())));
-        LockError::Busy { key: KEY.to_owned(), waited: Duration::ZERO, remaining, holder }
+        LockError::Busy {
+            key: KEY.to_owned(),
+            waited: Duration::ZERO,
+            remaining,
+            holder,
+            is_limit_zero: false,
+        }
     }
 
     fn store(kind: StoreErrorKind) -> LockError {

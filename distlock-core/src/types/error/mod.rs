@@ -79,6 +79,9 @@ pub enum LockError {
         /// The holder that the store last reported, if any. Its label appears in the error message, but never
         /// in an HTTP or gRPC response.
         holder: Option<Box<Holder>>,
+        /// Whether the call's `permits` is 0, so that it did not contact the store.
+        #[doc(hidden)]
+        is_limit_zero: bool,
     },
 
     /// The call uses [`once`](crate::LockRequest::once) and the work has already completed, so it did not run
@@ -267,8 +270,7 @@ impl fmt::Display for LockError {
         let key = quoted(self.key());
         let for_key = if self.key().is_empty() { String::new() } else { format!(" for {key}") };
         match self {
-            // Any other call spends some time on its request.
-            Self::Busy { waited: Duration::ZERO, remaining: None, holder: None, .. } => {
+            Self::Busy { is_limit_zero: true, .. } => {
                 write!(f, "lock on {key} is busy: `permits` is 0, so no call can run; raise the limit")
             }
             Self::Busy { waited, remaining, holder, .. } => {
@@ -544,7 +546,8 @@ mod tests {
     #[test]
     fn a_busy_lock_displays_its_times_in_whole_milliseconds() {
         let busy = |waited, remaining| {
-            LockError::Busy { key: "k".to_owned(), waited, remaining, holder: None }.to_string()
+            LockError::Busy { key: "k".to_owned(), waited, remaining, holder: None, is_limit_zero: false }
+                .to_string()
         };
         assert_eq!(
             busy(Duration::from_nanos(3_082), Some(Duration::from_nanos(29_999_974_481))),
@@ -565,7 +568,13 @@ mod tests {
         let holder = Box::new(Holder::new("k", &OwnerToken::random()));
         let label = holder.label.clone().unwrap();
         let (waited, remaining) = (Duration::ZERO, Some(Duration::from_secs(3)));
-        let error = LockError::Busy { key: "k".to_owned(), waited, remaining, holder: Some(holder) };
+        let error = LockError::Busy {
+            key: "k".to_owned(),
+            waited,
+            remaining,
+            holder: Some(holder),
+            is_limit_zero: false,
+        };
         assert_eq!(
             error.to_string(),
             format!("lock on `k` is busy: held by {label} for another 3s unless renewed, waited 0ms")
