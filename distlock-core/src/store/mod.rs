@@ -6,6 +6,7 @@
 //! - `postgres`: the store for PostgreSQL
 //! - `quorum`: Redlock, on top of any stores
 //! - `memory`: the in-memory store
+//! - `rules`: granting a key, for the stores without a server
 //! - `factory`: a store that has been chosen, but not yet created
 //! - `url`: the parts of a URL that are the same for all stores
 //! - `overrides`: merging the settings of the URL and the builder
@@ -29,6 +30,7 @@ mod quorum;
 #[cfg(feature = "redis")]
 pub(crate) mod redis;
 pub(crate) mod retry;
+pub(crate) mod rules;
 pub(crate) mod schemes;
 pub(crate) mod settings;
 pub(crate) mod url;

@@ -8,7 +8,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::{
     manager::LockManager,
-    store::{MemoryStore, Store, memory::Fault},
+    store::{MemoryStore, Store, rules::Fault},
     types::{
         error::{LostReason, StoreErrorKind},
         holder::{Holder, HolderKind},

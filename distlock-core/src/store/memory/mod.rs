@@ -1,7 +1,6 @@
 //! The in-memory store. Leases expire by tokio's clock, so tests can pause time.
 //!
-//! - [`entry`] has the state of one key, with its [`leases`] and its [`queue`] of waiters.
-//! - [`hint`] lets a waiter sleep until its turn.
+//! It keeps the state of the shared [rules](super::rules) in a map. [`hint`] lets a waiter sleep until its turn.
 
 use std::{future::pending, sync::Arc, time::Duration};
 
@@ -10,6 +9,7 @@ use tokio::time::Instant;
 use super::{
     Acquired, Capabilities, Done, Enqueue, HintFuture, HolderPages, NextWaiter, Store, StoreFuture,
     cache::SweptMap,
+    rules::{DoneRecord, Entry, Fault, Fences, MIN_TOMBSTONE_TTL, Transaction},
 };
 use crate::{
     types::{
@@ -23,14 +23,9 @@ use crate::{
     util::sync::Mutex,
 };
 
-mod entry;
 mod hint;
-mod leases;
-mod queue;
 pub(super) mod url;
 
-pub(crate) use entry::Fault;
-use entry::{DoneRecord, Entry, Fences, MIN_TOMBSTONE_TTL, Transaction};
 use hint::Listener;
 
 /// A store that keeps leases in this process's memory, for tests, examples and single-process programs.

@@ -1,4 +1,4 @@
-//! The wait queue of one key in memory.
+//! The wait queue of one key.
 //!
 //! A free permit is *promised* to the first waiter, and nobody behind that waiter can take it. The lease begins
 //! when the waiter takes the permit, through its hint or its next request. A release does not grant the lease
@@ -20,10 +20,10 @@ use crate::{
 };
 
 /// How long a waiter stays in the queue after its latest request. Redis skips a waiter after the same time.
-pub(super) const ENTRY_TTL: Duration = Duration::from_millis(3600);
+pub(in crate::store) const ENTRY_TTL: Duration = Duration::from_millis(3600);
 
 #[derive(Default)]
-pub(super) struct Queue {
+pub(in crate::store) struct Queue {
     /// The waiters, in the order in which they are served.
     waiters: Vec<Waiter>,
     /// The number of pending hints of each owner, whether it is queued or not.
@@ -32,11 +32,11 @@ pub(super) struct Queue {
     changed: Option<Arc<Notify>>,
 }
 
-pub(super) struct Waiter {
-    pub(super) request: NextWaiter,
+pub(in crate::store) struct Waiter {
+    pub(in crate::store) request: NextWaiter,
     /// How many holders the waiter allows. Callers may disagree on that.
-    pub(super) permits: usize,
-    pub(super) is_reader: bool,
+    pub(in crate::store) permits: usize,
+    pub(in crate::store) is_reader: bool,
     expires: Instant,
     /// The caller has learned that it is queued, and has not called `hint` since.
     is_about_to_listen: bool,
@@ -53,19 +53,19 @@ impl Waiter {
 }
 
 impl Queue {
-    pub(super) fn is_empty(&self) -> bool {
+    pub(in crate::store) fn is_empty(&self) -> bool {
         self.waiters.is_empty() && self.listeners.is_empty()
     }
 
     /// Returns how many owners are waiting, in the queue or just for a hint.
-    pub(super) fn waiting(&self) -> usize {
+    pub(in crate::store) fn waiting(&self) -> usize {
         let is_only_queued = |waiter: &&Waiter| {
             waiter.is_about_to_listen && !self.listeners.contains_key(&waiter.request.owner)
         };
         self.listeners.len() + self.waiters.iter().filter(is_only_queued).count()
     }
 
-    pub(super) fn get(&self, owner: &OwnerToken) -> Option<&Waiter> {
+    pub(in crate::store) fn get(&self, owner: &OwnerToken) -> Option<&Waiter> {
         self.waiters.iter().find(|waiter| waiter.request.owner == *owner)
     }
 
@@ -74,7 +74,7 @@ impl Queue {
     }
 
     /// Inserts a waiter behind all that have waited at least as long, or refreshes its existing entry.
-    pub(super) fn join(&mut self, request: NextWaiter, key: &Key, now: Instant) {
+    pub(in crate::store) fn join(&mut self, request: NextWaiter, key: &Key, now: Instant) {
         let expires = now + ENTRY_TTL;
         if let Some(waiter) = self.get_mut(&request.owner) {
             waiter.expires = expires;
@@ -96,30 +96,30 @@ impl Queue {
     }
 
     /// Removes the owner's entry. Returns whether there was one.
-    pub(super) fn leave(&mut self, owner: &OwnerToken) -> bool {
+    pub(in crate::store) fn leave(&mut self, owner: &OwnerToken) -> bool {
         self.waiters.extract_if(.., |waiter| waiter.request.owner == *owner).count() > 0
     }
 
     #[cfg(feature = "testing")]
-    pub(super) fn clear(&mut self) {
+    pub(in crate::store) fn clear(&mut self) {
         self.waiters.clear();
     }
 
     /// Records that the caller knows of the owner's entry. Returns whether there is one.
-    pub(super) fn acknowledge(&mut self, owner: &OwnerToken) -> bool {
+    pub(in crate::store) fn acknowledge(&mut self, owner: &OwnerToken) -> bool {
         let Some(waiter) = self.get_mut(owner) else { return false };
         waiter.is_about_to_listen = true;
         true
     }
 
-    pub(super) fn start_listening(&mut self, owner: OwnerToken) {
+    pub(in crate::store) fn start_listening(&mut self, owner: OwnerToken) {
         *self.listeners.entry(owner).or_default() += 1;
         if let Some(waiter) = self.get_mut(&owner) {
             waiter.is_about_to_listen = false;
         }
     }
 
-    pub(super) fn stop_listening(&mut self, owner: &OwnerToken) {
+    pub(in crate::store) fn stop_listening(&mut self, owner: &OwnerToken) {
         match self.listeners.get_mut(owner) {
             Some(hints) if *hints > 1 => *hints -= 1,
             _ => {
@@ -130,7 +130,11 @@ impl Queue {
 
     /// Returns the `free` permits that are not promised to waiters ahead of `owner`. An owner that is not
     /// queued is behind all waiters.
-    pub(super) fn available_to<'a>(&self, owner: &OwnerToken, mut free: FreePermits<'a>) -> FreePermits<'a> {
+    pub(in crate::store) fn available_to<'a>(
+        &self,
+        owner: &OwnerToken,
+        mut free: FreePermits<'a>,
+    ) -> FreePermits<'a> {
         for waiter in self.waiters.iter().take_while(|waiter| waiter.request.owner != *owner) {
             if waiter.is_active(&self.listeners) {
                 free.promise(waiter.permits);
@@ -140,19 +144,19 @@ impl Queue {
     }
 
     /// Returns whether a waiter that is not a reader is ahead of `owner`.
-    pub(super) fn has_writer_ahead_of(&self, owner: &OwnerToken) -> bool {
+    pub(in crate::store) fn has_writer_ahead_of(&self, owner: &OwnerToken) -> bool {
         let mut ahead = self.waiters.iter().take_while(|waiter| waiter.request.owner != *owner);
         ahead.any(|waiter| !waiter.is_reader && waiter.is_active(&self.listeners))
     }
 
     /// Returns the waiter that is served next.
-    pub(super) fn first(&self) -> Option<&Waiter> {
+    pub(in crate::store) fn first(&self) -> Option<&Waiter> {
         self.waiters.iter().find(|waiter| waiter.is_active(&self.listeners))
     }
 
     /// Removes the entries that have expired. A waiter that is promised a permit has at most its TTL to take it, so a
     /// stalled waiter blocks the key no longer than its lease would.
-    pub(super) fn expire(&mut self, mut free: FreePermits, now: Instant) {
+    pub(in crate::store) fn expire(&mut self, mut free: FreePermits, now: Instant) {
         self.waiters.retain(|waiter| waiter.expires > now);
         for waiter in &mut self.waiters {
             if free.first(waiter.permits).is_some() && waiter.is_active(&self.listeners) {
@@ -163,17 +167,17 @@ impl Queue {
     }
 
     /// Returns when the next entry expires.
-    pub(super) fn next_expiry(&self) -> Option<Instant> {
+    pub(in crate::store) fn next_expiry(&self) -> Option<Instant> {
         self.waiters.iter().map(|waiter| waiter.expires).min()
     }
 
     /// Returns a future that completes at the next [`wake`](Self::wake), even one before its first poll.
-    pub(super) fn next_change(&mut self) -> OwnedNotified {
+    pub(in crate::store) fn next_change(&mut self) -> OwnedNotified {
         Arc::clone(self.changed.get_or_insert_default()).notified_owned()
     }
 
     /// Completes every waiter's hint, so that it sends its request again. The waiters keep their positions.
-    pub(super) fn make_all_retry(&mut self) {
+    pub(in crate::store) fn make_all_retry(&mut self) {
         for waiter in &mut self.waiters {
             waiter.must_retry = true;
         }
@@ -181,12 +185,12 @@ impl Queue {
     }
 
     /// Returns true once after each [`make_all_retry`](Self::make_all_retry) that found the owner queued.
-    pub(super) fn take_must_retry(&mut self, owner: &OwnerToken) -> bool {
+    pub(in crate::store) fn take_must_retry(&mut self, owner: &OwnerToken) -> bool {
         self.get_mut(owner).is_some_and(|waiter| mem::take(&mut waiter.must_retry))
     }
 
     /// Makes every pending hint check the key again.
-    pub(super) fn wake(&mut self) {
+    pub(in crate::store) fn wake(&mut self) {
         if let Some(changed) = self.changed.take() {
             changed.notify_waiters();
         }

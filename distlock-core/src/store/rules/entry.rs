@@ -1,4 +1,4 @@
-//! The state of one key in the in-memory store, and the operations on it.
+//! The state of one key, and the operations on it.
 
 use std::{cell::LazyCell, sync::Arc, time::Duration};
 
@@ -22,16 +22,16 @@ use crate::{
 
 /// Everything that is stored for one key.
 #[derive(Default)]
-pub(super) struct Entry {
-    pub(super) leases: Leases,
-    pub(super) done: Option<DoneRecord>,
+pub(in crate::store) struct Entry {
+    pub(in crate::store) leases: Leases,
+    pub(in crate::store) done: Option<DoneRecord>,
     /// Holders whose lock was broken, and the time until which each is barred from renewing or restoring its
     /// lease.
-    pub(super) tombstones: Vec<(HolderId, Instant)>,
-    pub(super) queue: Queue,
+    pub(in crate::store) tombstones: Vec<(HolderId, Instant)>,
+    pub(in crate::store) queue: Queue,
     /// Notified by the next release or change of `fault`. It wakes Redlock waiters, which are not queued.
     freed: Option<Arc<Notify>>,
-    pub(super) fault: Option<Fault>,
+    pub(in crate::store) fault: Option<Fault>,
 }
 
 /// A fault that a test has injected for a key.
@@ -45,38 +45,38 @@ pub(crate) enum Fault {
 }
 
 /// A key's completion record.
-pub(super) struct DoneRecord {
-    pub(super) by: OwnerToken,
-    pub(super) until: Instant,
-    pub(super) result: String,
+pub(in crate::store) struct DoneRecord {
+    pub(in crate::store) by: OwnerToken,
+    pub(in crate::store) until: Instant,
+    pub(in crate::store) result: String,
 }
 
 /// A single fencing counter for all keys. Tokens that increase across all keys also increase for each key.
 #[derive(Default)]
-pub(super) struct Fences {
+pub(in crate::store) struct Fences {
     /// The highest token that has been issued, or that the counter was raised to.
-    pub(super) last: u64,
+    pub(in crate::store) last: u64,
     /// Tokens are based on the wall clock, as on Redis, so that they keep increasing after the process
     /// restarts.
-    pub(super) clock: WallClock,
+    pub(in crate::store) clock: WallClock,
 }
 
 /// The state that one operation works on while it holds the store's mutex. Everything that expired by `now`
 /// has already been removed from `entry`.
-pub(super) struct Transaction<'a> {
-    pub(super) key: &'a Key,
-    pub(super) entry: Entry,
-    pub(super) fences: &'a mut Fences,
-    pub(super) queued: &'a mut SweptMap<OwnerToken, (Key, Instant)>,
-    pub(super) now: Instant,
+pub(in crate::store) struct Transaction<'a> {
+    pub(in crate::store) key: &'a Key,
+    pub(in crate::store) entry: Entry,
+    pub(in crate::store) fences: &'a mut Fences,
+    pub(in crate::store) queued: &'a mut SweptMap<OwnerToken, (Key, Instant)>,
+    pub(in crate::store) now: Instant,
 }
 
 /// The minimum time for which an owner cannot restore its lease after its lock was broken.
-pub(super) const MIN_TOMBSTONE_TTL: Duration = Duration::from_secs(60);
+pub(in crate::store) const MIN_TOMBSTONE_TTL: Duration = Duration::from_secs(60);
 
 impl Entry {
     /// Removes everything that has expired. Returns whether the entry is now empty.
-    pub(super) fn remove_expired(&mut self, now: Instant) -> bool {
+    pub(in crate::store) fn remove_expired(&mut self, now: Instant) -> bool {
         self.leases.remove_expired(now);
         self.tombstones.retain(|(_, until)| *until > now);
         self.done.take_if(|done| done.until <= now);
@@ -96,13 +96,13 @@ impl Entry {
     }
 
     /// Returns when the next lease or queue entry expires.
-    pub(super) fn next_expiry(&self) -> Option<Instant> {
+    pub(in crate::store) fn next_expiry(&self) -> Option<Instant> {
         let lease = self.leases.next_expiry().map(|(expires, _)| expires);
         lease.into_iter().chain(self.queue.next_expiry()).min()
     }
 
     /// Ends a pending hint of the owner. A permit that was promised to the owner goes to the next waiter.
-    pub(super) fn stop_listening(&mut self, owner: &OwnerToken) {
+    pub(in crate::store) fn stop_listening(&mut self, owner: &OwnerToken) {
         self.queue.stop_listening(owner);
         if self.queue.get(owner).is_some_and(|waiter| self.free_permits().first(waiter.permits).is_some()) {
             self.queue.wake();
@@ -110,7 +110,7 @@ impl Entry {
     }
 
     /// Removes the owner's lease, and wakes the waiters. Returns whether there was a lease.
-    pub(super) fn free(&mut self, owner: &OwnerToken) -> bool {
+    pub(in crate::store) fn free(&mut self, owner: &OwnerToken) -> bool {
         let was_held = self.leases.remove(owner).is_some();
         if was_held {
             self.wake_waiters();
@@ -120,7 +120,7 @@ impl Entry {
 
     /// Removes the lease with this id, or the leases of all readers. `permit` is where to look first. Returns when
     /// the last of them would have expired.
-    pub(super) fn free_holder(&mut self, id: HolderId, permit: usize) -> Option<Instant> {
+    pub(in crate::store) fn free_holder(&mut self, id: HolderId, permit: usize) -> Option<Instant> {
         let mut candidates = self.leases.of_permit(permit).into_iter().chain(self.leases.iter());
         let permit = candidates.find(|lease| lease.holder("").id() == Some(id))?.permit;
         drop(candidates);
@@ -132,11 +132,11 @@ impl Entry {
     }
 
     /// Deletes the completion record if it has this id. Returns whether it did.
-    pub(super) fn forget(&mut self, id: HolderId) -> bool {
+    pub(in crate::store) fn forget(&mut self, id: HolderId) -> bool {
         self.done.take_if(|record| Holder::new("", &record.by).done().id() == Some(id)).is_some()
     }
 
-    pub(super) fn wake_waiters(&mut self) {
+    pub(in crate::store) fn wake_waiters(&mut self) {
         self.queue.wake();
         if let Some(freed) = self.freed.take() {
             freed.notify_waiters();
@@ -145,7 +145,7 @@ impl Entry {
 
     /// Returns a future that completes at the next release. It is registered under the store's mutex, so it
     /// does not miss a release that happens before its first poll.
-    pub(super) fn next_release(&mut self) -> HintFuture {
+    pub(in crate::store) fn next_release(&mut self) -> HintFuture {
         let freed = Arc::clone(self.freed.get_or_insert_default()).notified_owned();
         Box::pin(async {
             freed.await;
@@ -159,7 +159,7 @@ impl Fences {
         FencingToken::draw(self.last, self.clock.micros(), proposal)
     }
 
-    pub(super) fn raise(&mut self, fence: FencingToken) {
+    pub(in crate::store) fn raise(&mut self, fence: FencingToken) {
         self.last = self.last.max(fence.value());
     }
 }
@@ -167,7 +167,7 @@ impl Fences {
 impl Transaction<'_> {
     /// Grants the permit that the owner already holds, or else the first free one. `proposal` is the fencing
     /// token proposed by a Redlock client.
-    pub(super) fn acquire(
+    pub(in crate::store) fn acquire(
         &mut self,
         owner: OwnerToken,
         ttl: Duration,
@@ -199,7 +199,7 @@ impl Transaction<'_> {
     }
 
     /// Grants a permit to a queued owner, if its turn has come.
-    pub(super) fn hand_over(&mut self, owner: OwnerToken, since: Moment) -> Option<HandOver> {
+    pub(in crate::store) fn hand_over(&mut self, owner: OwnerToken, since: Moment) -> Option<HandOver> {
         let NextWaiter { ttl, fenced, .. } = self.entry.queue.get(&owner)?.request;
         let permit = self.permit_for(owner)?;
         let fence = fenced.then(|| self.fences.next_token(None));
@@ -219,7 +219,7 @@ impl Transaction<'_> {
         Acquired::busy(Some(remaining)).held_by(holder.with_waiters(Some(self.entry.queue.waiting() as u64)))
     }
 
-    pub(super) fn join_queue(&mut self, request: NextWaiter) {
+    pub(in crate::store) fn join_queue(&mut self, request: NextWaiter) {
         let now = self.now;
         self.queued
             .insert(request.owner, (self.key.clone(), now + ENTRY_TTL), |(_, expires)| *expires <= now);
@@ -227,7 +227,7 @@ impl Transaction<'_> {
     }
 
     /// Removes the owner from the queue. Returns whether it was queued.
-    pub(super) fn leave_queue(&mut self, owner: OwnerToken) -> bool {
+    pub(in crate::store) fn leave_queue(&mut self, owner: OwnerToken) -> bool {
         let was_queued = self.entry.queue.leave(&owner);
         if was_queued {
             self.queued.values.remove(&owner);
@@ -236,7 +236,7 @@ impl Transaction<'_> {
         was_queued
     }
 
-    pub(super) fn grant(
+    pub(in crate::store) fn grant(
         &mut self,
         permit: usize,
         owner: OwnerToken,
@@ -258,7 +258,7 @@ impl Transaction<'_> {
         self.leave_queue(owner);
     }
 
-    pub(super) fn renew(&mut self, owner: OwnerToken, ttl: Duration) -> bool {
+    pub(in crate::store) fn renew(&mut self, owner: OwnerToken, ttl: Duration) -> bool {
         let now = self.now;
         if self.is_broken(owner) {
             return false;
@@ -272,14 +272,14 @@ impl Transaction<'_> {
         true
     }
 
-    pub(super) fn done(&self) -> Option<Done> {
+    pub(in crate::store) fn done(&self) -> Option<Done> {
         let DoneRecord { by, until, result } = self.entry.done.as_ref()?;
         Some(Done::new(Holder::new(self.key.name(), by), Some(*until - self.now), result.clone()))
     }
 
     /// Returns the holder of a permit. For permit 0, it includes the number of waiters, and falls back to the
     /// completion record if the permit is free.
-    pub(super) fn holder(&self, permit: usize) -> Option<Holder> {
+    pub(in crate::store) fn holder(&self, permit: usize) -> Option<Holder> {
         let Some(lease) = self.lease(permit) else {
             return if permit == 0 { Some(self.done()?.holder) } else { None };
         };
@@ -295,19 +295,19 @@ impl Transaction<'_> {
     }
 
     /// Returns the [`holder`](Self::holder) of each permit, in order.
-    pub(super) fn holders(&self) -> Vec<Holder> {
+    pub(in crate::store) fn holders(&self) -> Vec<Holder> {
         let others = self.entry.leases.iter().map(|lease| lease.permit).filter(|permit| *permit > 0);
         [0].into_iter().chain(others).filter_map(|permit| self.holder(permit)).collect()
     }
 
-    pub(super) fn is_broken(&self, owner: OwnerToken) -> bool {
+    pub(in crate::store) fn is_broken(&self, owner: OwnerToken) -> bool {
         // The id is a hash, so only compute it if there is a tombstone.
         let id = LazyCell::new(|| HolderId::from(&owner));
         self.entry.tombstones.iter().any(|(holder, _)| *holder == *id)
     }
 
     /// Returns the first permit that is neither held nor promised to a waiter ahead of the owner.
-    pub(super) fn permit_for(&self, owner: OwnerToken) -> Option<usize> {
+    pub(in crate::store) fn permit_for(&self, owner: OwnerToken) -> Option<usize> {
         if self.key.is_shared() {
             let is_open =
                 self.entry.fault.is_none() && self.lease(0).is_none_or(|lease| lease.first_reader.is_some());
@@ -321,12 +321,12 @@ impl Transaction<'_> {
     }
 
     /// Returns the permit's lease, or the lease of the reader that expires last.
-    pub(super) fn lease(&self, permit: usize) -> Option<&Lease> {
+    pub(in crate::store) fn lease(&self, permit: usize) -> Option<&Lease> {
         self.entry.leases.of_permit(permit)
     }
 
     /// Returns the lease on the permit that the key specifies, if it belongs to `owner`.
-    pub(super) fn lease_of(&self, owner: OwnerToken) -> Option<&Lease> {
+    pub(in crate::store) fn lease_of(&self, owner: OwnerToken) -> Option<&Lease> {
         self.entry.leases.get(&owner).filter(|lease| lease.permit == self.key.permit())
     }
 }

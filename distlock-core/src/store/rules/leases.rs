@@ -12,22 +12,22 @@ use crate::{
     util::sys::HashMap,
 };
 
-pub(super) struct Lease {
+pub(in crate::store) struct Lease {
     /// Readers share permit 0.
-    pub(super) permit: usize,
-    pub(super) owner: OwnerToken,
-    pub(super) expires: Instant,
+    pub(in crate::store) permit: usize,
+    pub(in crate::store) owner: OwnerToken,
+    pub(in crate::store) expires: Instant,
     /// The fencing token, if one was requested. It serves as the key's fencing counter while the lease lasts.
-    pub(super) fence: Option<FencingToken>,
+    pub(in crate::store) fence: Option<FencingToken>,
     /// For a reader's lease, the reader that was first. It identifies the readers as one holder.
-    pub(super) first_reader: Option<OwnerToken>,
+    pub(in crate::store) first_reader: Option<OwnerToken>,
     /// Whether the lease was granted through a hint, which the owner may have missed.
-    pub(super) is_handed_over: bool,
+    pub(in crate::store) is_handed_over: bool,
 }
 
 impl Lease {
     /// Returns the lease's holder, without its remaining time.
-    pub(super) fn holder(&self, key: &str) -> Holder {
+    pub(in crate::store) fn holder(&self, key: &str) -> Holder {
         match &self.first_reader {
             Some(first) => Holder::of_readers(key, first.into(), first.drawn_at()),
             None => Holder::new(key, &self.owner),
@@ -37,7 +37,7 @@ impl Lease {
 
 /// A set of leases, with at most one for each owner. Only [`iter`](Self::iter) visits all of them.
 #[derive(Default)]
-pub(super) enum Leases {
+pub(in crate::store) enum Leases {
     #[default]
     None,
     /// A plain lock needs no index, and no allocation.
@@ -50,7 +50,7 @@ pub(super) enum Leases {
 type Position = (usize, Instant, u64);
 
 #[derive(Default)]
-pub(super) struct Index {
+pub(in crate::store) struct Index {
     by_permit: BTreeMap<Position, OwnerToken>,
     by_expiry: BTreeMap<(Instant, u64), OwnerToken>,
     /// Each lease with its serial number.
@@ -62,11 +62,11 @@ pub(super) struct Index {
 }
 
 impl Leases {
-    pub(super) fn is_empty(&self) -> bool {
+    pub(in crate::store) fn is_empty(&self) -> bool {
         matches!(self, Self::None)
     }
 
-    pub(super) fn get(&self, owner: &OwnerToken) -> Option<&Lease> {
+    pub(in crate::store) fn get(&self, owner: &OwnerToken) -> Option<&Lease> {
         match self {
             Self::None => None,
             Self::One(lease) => (lease.owner == *owner).then_some(lease),
@@ -75,7 +75,7 @@ impl Leases {
     }
 
     /// Returns the permit's lease, or the lease of the reader that expires last.
-    pub(super) fn of_permit(&self, permit: usize) -> Option<&Lease> {
+    pub(in crate::store) fn of_permit(&self, permit: usize) -> Option<&Lease> {
         match self {
             Self::None => None,
             Self::One(lease) => (lease.permit == permit).then_some(lease),
@@ -84,7 +84,7 @@ impl Leases {
     }
 
     /// Returns the leases, ordered by permit.
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Lease> {
+    pub(in crate::store) fn iter(&self) -> impl Iterator<Item = &Lease> {
         let (one, index) = match self {
             Self::None => (None, None),
             Self::One(lease) => (Some(lease), None),
@@ -95,7 +95,7 @@ impl Leases {
         one.into_iter().chain(many)
     }
 
-    pub(super) fn readers(&self) -> usize {
+    pub(in crate::store) fn readers(&self) -> usize {
         match self {
             Self::None => 0,
             Self::One(lease) => lease.first_reader.is_some().into(),
@@ -104,7 +104,7 @@ impl Leases {
     }
 
     /// Returns when the next lease expires, and its owner.
-    pub(super) fn next_expiry(&self) -> Option<(Instant, &OwnerToken)> {
+    pub(in crate::store) fn next_expiry(&self) -> Option<(Instant, &OwnerToken)> {
         match self {
             Self::None => None,
             Self::One(lease) => Some((lease.expires, &lease.owner)),
@@ -113,7 +113,7 @@ impl Leases {
     }
 
     /// Adds the lease of an owner that has none.
-    pub(super) fn insert(&mut self, lease: Lease) {
+    pub(in crate::store) fn insert(&mut self, lease: Lease) {
         *self = match mem::take(self) {
             Self::None => Self::One(lease),
             Self::One(first) => {
@@ -129,7 +129,7 @@ impl Leases {
         };
     }
 
-    pub(super) fn remove(&mut self, owner: &OwnerToken) -> Option<Lease> {
+    pub(in crate::store) fn remove(&mut self, owner: &OwnerToken) -> Option<Lease> {
         let (rest, removed) = match mem::take(self) {
             Self::One(lease) if lease.owner == *owner => (Self::None, Some(lease)),
             Self::Many(mut index) => {
@@ -143,14 +143,14 @@ impl Leases {
     }
 
     /// Changes the owner's lease, if there is one.
-    pub(super) fn update(&mut self, owner: &OwnerToken, change: impl FnOnce(&mut Lease)) {
+    pub(in crate::store) fn update(&mut self, owner: &OwnerToken, change: impl FnOnce(&mut Lease)) {
         if let Some(mut lease) = self.remove(owner) {
             change(&mut lease);
             self.insert(lease);
         }
     }
 
-    pub(super) fn remove_expired(&mut self, now: Instant) {
+    pub(in crate::store) fn remove_expired(&mut self, now: Instant) {
         while let Some((_, &owner)) = self.next_expiry().filter(|(expires, _)| *expires <= now) {
             self.remove(&owner);
         }
@@ -238,29 +238,29 @@ fn lowest_bits(count: usize) -> u64 {
 }
 
 /// The permits that are neither held nor promised to a waiter. Each waiter is promised the lowest one.
-pub(super) struct FreePermits<'a> {
+pub(in crate::store) struct FreePermits<'a> {
     leases: &'a Leases,
     lowest: usize,
 }
 
 impl<'a> FreePermits<'a> {
     /// Returns the permits that `leases` leave free, or none at all if the key `is_blocked`.
-    pub(super) fn new(leases: &'a Leases, is_blocked: bool) -> Self {
+    pub(in crate::store) fn new(leases: &'a Leases, is_blocked: bool) -> Self {
         Self { leases, lowest: if is_blocked { usize::MAX } else { leases.first_free_from(0) } }
     }
 
     /// Returns the lowest free permit of a semaphore with `limit` permits.
-    pub(super) fn first(&self, limit: usize) -> Option<usize> {
+    pub(in crate::store) fn first(&self, limit: usize) -> Option<usize> {
         (self.lowest < limit).then_some(self.lowest)
     }
 
     /// Returns how many permits of a semaphore with `limit` permits are free.
-    pub(super) fn count(&self, limit: usize) -> usize {
+    pub(in crate::store) fn count(&self, limit: usize) -> usize {
         self.first(limit).map_or(0, |first| limit - first - self.leases.count_held(first..limit))
     }
 
     /// Promises the [`first`](Self::first) permit to a waiter, if there is one.
-    pub(super) fn promise(&mut self, limit: usize) {
+    pub(in crate::store) fn promise(&mut self, limit: usize) {
         if let Some(permit) = self.first(limit) {
             self.lowest = self.leases.first_free_from(permit + 1);
         }

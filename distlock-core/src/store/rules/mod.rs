@@ -1,0 +1,10 @@
+//! The rules for granting a key, for the stores that apply them in this process. Nothing here does I/O.
+//!
+//! [`entry`] has the state of one key, with its [`leases`] and its [`queue`] of waiters.
+
+mod entry;
+mod leases;
+mod queue;
+
+pub(crate) use entry::Fault;
+pub(super) use entry::{DoneRecord, Entry, Fences, MIN_TOMBSTONE_TTL, Transaction};
