@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::{
     Acquired, Capabilities, Done, Enqueue, HintFuture, HolderPages, NextWaiter, Store, StoreFuture,
     cache::SweptMap,
-    rules::{DoneRecord, Entry, Fault, Fences, MIN_TOMBSTONE_TTL, Transaction},
+    rules::{DoneRecord, Entry, Fault, Fences, MIN_TOMBSTONE_TTL, Request, Transaction},
 };
 use crate::{
     types::{
@@ -66,7 +66,7 @@ pub struct MemoryStore {
 #[derive(Default)]
 struct State {
     /// Empty entries are removed by the next operation on their key, or by a sweep.
-    entries: SweptMap<Key, Entry>,
+    entries: SweptMap<Key, Entry<OwnerToken>>,
     fences: Fences,
     /// The key that each queued owner is waiting for, and when its queue entry expires.
     queued: SweptMap<OwnerToken, (Key, Instant)>,
@@ -125,7 +125,7 @@ impl MemoryStore {
     fn execute<T>(
         &self,
         key: &Key,
-        operation: impl FnOnce(&mut Transaction) -> T + Send + 'static,
+        operation: impl FnOnce(&mut Transaction<OwnerToken>) -> T + Send + 'static,
     ) -> StoreFuture<T> {
         let (store, key) = (self.clone(), key.clone());
         Box::pin(async move {
@@ -137,7 +137,7 @@ impl MemoryStore {
     }
 
     /// Runs `operation` on the key's entry immediately, under the store's mutex.
-    fn with_key<T>(&self, key: &Key, operation: impl FnOnce(&mut Transaction) -> T) -> T {
+    fn with_key<T>(&self, key: &Key, operation: impl FnOnce(&mut Transaction<OwnerToken>) -> T) -> T {
         let State { entries, fences, queued } = &mut *self.state.lock();
         let (entry, now) = (entries.values.remove(key).unwrap_or_default(), Instant::now());
         let mut txn = Transaction { key, entry, fences, queued, now };
@@ -215,10 +215,7 @@ impl Store for MemoryStore {
     }
 
     fn release(&self, key: &Key, &owner: &OwnerToken) -> StoreFuture<bool> {
-        self.execute(key, move |txn| {
-            let was_queued = txn.leave_queue(owner);
-            txn.entry.free(&owner) || was_queued
-        })
+        self.execute(key, move |txn| txn.release(owner))
     }
 
     fn mark_done(
@@ -231,11 +228,9 @@ impl Store for MemoryStore {
     ) -> StoreFuture<bool> {
         let result = result.to_owned();
         self.execute(key, move |txn| {
-            let holds = txn.renew(owner, ttl);
+            let holds = txn.renew_for_completion(owner, ttl);
             if holds {
                 txn.entry.done = Some(DoneRecord { by: owner, until: txn.now + lasts, result });
-                // Waiters with `once` read the completion record after each of their requests.
-                txn.entry.queue.make_all_retry();
             }
             holds
         })
@@ -304,11 +299,8 @@ impl Store for MemoryStore {
         fenced: bool,
         enqueue: Enqueue,
     ) -> StoreFuture<Acquired> {
-        self.execute(key, move |txn| {
-            // Join before acquiring, because this owner may have waited longer than the queued ones.
-            txn.join_queue(NextWaiter::new(owner, ttl, enqueue.waiting_since).fenced(fenced));
-            txn.acquire(owner, ttl, fenced, None)
-        })
+        let request = Request { owner, ttl, fenced, waiting_since: enqueue.waiting_since };
+        self.execute(key, move |txn| txn.acquire_or_enqueue(request))
     }
 
     fn is_queued(&self, owner: &OwnerToken) -> bool {
@@ -327,7 +319,8 @@ impl Store for MemoryStore {
         self.execute(key, move |txn| {
             let was_holder = txn.entry.free(&owner);
             if was_holder {
-                txn.join_queue(next);
+                let NextWaiter { owner, ttl, fenced, waiting_since } = next;
+                txn.join_queue(Request { owner, ttl, fenced, waiting_since });
             } else {
                 // The waiter counted on this release, and now has to send its own request.
                 txn.entry.queue.wake();

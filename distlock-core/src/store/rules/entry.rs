@@ -6,29 +6,29 @@ use tokio::{sync::Notify, time::Instant};
 
 use super::{
     leases::{FreePermits, Lease, Leases},
-    queue::{ENTRY_TTL, Queue},
+    owner::Owner,
+    queue::{ENTRY_TTL, Queue, Request},
 };
 use crate::{
-    store::{Acquired, Done, HandOver, Hint, HintFuture, NextWaiter, cache::SweptMap},
+    store::{Acquired, Done, HandOver, Hint, HintFuture, cache::SweptMap},
     types::{
         clock::{Moment, WallClock},
         error::StoreErrorKind,
         holder::{Holder, HolderId},
         key::Key,
         limits::DEFAULT_TTL,
-        token::{FencingToken, OwnerToken},
+        token::FencingToken,
     },
 };
 
 /// Everything that is stored for one key.
-#[derive(Default)]
-pub(in crate::store) struct Entry {
-    pub(in crate::store) leases: Leases,
-    pub(in crate::store) done: Option<DoneRecord>,
+pub(in crate::store) struct Entry<O> {
+    pub(in crate::store) leases: Leases<O>,
+    pub(in crate::store) done: Option<DoneRecord<O>>,
     /// Holders whose lock was broken, and the time until which each is barred from renewing or restoring its
     /// lease.
     pub(in crate::store) tombstones: Vec<(HolderId, Instant)>,
-    pub(in crate::store) queue: Queue,
+    pub(in crate::store) queue: Queue<O>,
     /// Notified by the next release or change of `fault`. It wakes Redlock waiters, which are not queued.
     freed: Option<Arc<Notify>>,
     pub(in crate::store) fault: Option<Fault>,
@@ -45,8 +45,8 @@ pub(crate) enum Fault {
 }
 
 /// A key's completion record.
-pub(in crate::store) struct DoneRecord {
-    pub(in crate::store) by: OwnerToken,
+pub(in crate::store) struct DoneRecord<O> {
+    pub(in crate::store) by: O,
     pub(in crate::store) until: Instant,
     pub(in crate::store) result: String,
 }
@@ -61,20 +61,39 @@ pub(in crate::store) struct Fences {
     pub(in crate::store) clock: WallClock,
 }
 
-/// The state that one operation works on while it holds the store's mutex. Everything that expired by `now`
+/// The state that one operation works on while it has the key to itself. Everything that expired by `now`
 /// has already been removed from `entry`.
-pub(in crate::store) struct Transaction<'a> {
+pub(in crate::store) struct Transaction<'a, O> {
     pub(in crate::store) key: &'a Key,
-    pub(in crate::store) entry: Entry,
+    pub(in crate::store) entry: Entry<O>,
     pub(in crate::store) fences: &'a mut Fences,
-    pub(in crate::store) queued: &'a mut SweptMap<OwnerToken, (Key, Instant)>,
+    pub(in crate::store) queued: &'a mut SweptMap<O, (Key, Instant)>,
     pub(in crate::store) now: Instant,
 }
 
 /// The minimum time for which an owner cannot restore its lease after its lock was broken.
 pub(in crate::store) const MIN_TOMBSTONE_TTL: Duration = Duration::from_secs(60);
 
-impl Entry {
+impl<O: Owner> Default for Entry<O> {
+    fn default() -> Self {
+        Self {
+            leases: Leases::None,
+            done: None,
+            tombstones: Vec::new(),
+            queue: Queue::of(Vec::new()),
+            freed: None,
+            fault: None,
+        }
+    }
+}
+
+impl<O: Owner> DoneRecord<O> {
+    pub(in crate::store) fn to_done(&self, key: &Key, now: Instant) -> Done {
+        Done::new(self.by.holder(key.name()), Some(self.until - now), self.result.clone())
+    }
+}
+
+impl<O: Owner> Entry<O> {
     /// Removes everything that has expired. Returns whether the entry is now empty.
     pub(in crate::store) fn remove_expired(&mut self, now: Instant) -> bool {
         self.leases.remove_expired(now);
@@ -91,7 +110,7 @@ impl Entry {
     }
 
     /// Returns the permits that are not held. During a fault, no permit is free.
-    fn free_permits(&self) -> FreePermits<'_> {
+    fn free_permits(&self) -> FreePermits<'_, O> {
         FreePermits::new(&self.leases, self.fault.is_some())
     }
 
@@ -102,7 +121,7 @@ impl Entry {
     }
 
     /// Ends a pending hint of the owner. A permit that was promised to the owner goes to the next waiter.
-    pub(in crate::store) fn stop_listening(&mut self, owner: &OwnerToken) {
+    pub(in crate::store) fn stop_listening(&mut self, owner: &O) {
         self.queue.stop_listening(owner);
         if self.queue.get(owner).is_some_and(|waiter| self.free_permits().first(waiter.permits).is_some()) {
             self.queue.wake();
@@ -110,7 +129,7 @@ impl Entry {
     }
 
     /// Removes the owner's lease, and wakes the waiters. Returns whether there was a lease.
-    pub(in crate::store) fn free(&mut self, owner: &OwnerToken) -> bool {
+    pub(in crate::store) fn free(&mut self, owner: &O) -> bool {
         let was_held = self.leases.remove(owner).is_some();
         if was_held {
             self.wake_waiters();
@@ -133,7 +152,7 @@ impl Entry {
 
     /// Deletes the completion record if it has this id. Returns whether it did.
     pub(in crate::store) fn forget(&mut self, id: HolderId) -> bool {
-        self.done.take_if(|record| Holder::new("", &record.by).done().id() == Some(id)).is_some()
+        self.done.take_if(|record| record.by.holder("").done().id() == Some(id)).is_some()
     }
 
     pub(in crate::store) fn wake_waiters(&mut self) {
@@ -164,12 +183,12 @@ impl Fences {
     }
 }
 
-impl Transaction<'_> {
+impl<O: Owner> Transaction<'_, O> {
     /// Grants the permit that the owner already holds, or else the first free one. `proposal` is the fencing
     /// token proposed by a Redlock client.
     pub(in crate::store) fn acquire(
         &mut self,
-        owner: OwnerToken,
+        owner: O,
         ttl: Duration,
         fenced: bool,
         proposal: Option<FencingToken>,
@@ -198,9 +217,21 @@ impl Transaction<'_> {
         Acquired::Granted { fence, permit, free_permits: Some(free), grant: None }
     }
 
+    pub(in crate::store) fn acquire_or_enqueue(&mut self, request: Request<O>) -> Acquired {
+        // Join before acquiring, because this owner may have waited longer than the queued ones.
+        self.join_queue(request);
+        self.acquire(request.owner, request.ttl, request.fenced, None)
+    }
+
+    /// Ends the owner's lease or its wait. Returns whether it had either.
+    pub(in crate::store) fn release(&mut self, owner: O) -> bool {
+        let was_queued = self.leave_queue(owner);
+        self.entry.free(&owner) || was_queued
+    }
+
     /// Grants a permit to a queued owner, if its turn has come.
-    pub(in crate::store) fn hand_over(&mut self, owner: OwnerToken, since: Moment) -> Option<HandOver> {
-        let NextWaiter { ttl, fenced, .. } = self.entry.queue.get(&owner)?.request;
+    pub(in crate::store) fn hand_over(&mut self, owner: O, since: Moment) -> Option<HandOver> {
+        let Request { ttl, fenced, .. } = self.entry.queue.get(&owner)?.request;
         let permit = self.permit_for(owner)?;
         let fence = fenced.then(|| self.fences.next_token(None));
         self.grant(permit, owner, ttl, fence);
@@ -213,13 +244,13 @@ impl Transaction<'_> {
         let name = self.key.name();
         let (holder, remaining) = match (self.lease(0), self.entry.queue.first()) {
             (Some(lease), _) => (lease.holder(name), lease.expires - self.now),
-            (None, Some(waiter)) => (Holder::new(name, &waiter.request.owner), waiter.request.ttl),
+            (None, Some(waiter)) => (waiter.request.owner.holder(name), waiter.request.ttl),
             (None, None) => return Acquired::busy(None),
         };
         Acquired::busy(Some(remaining)).held_by(holder.with_waiters(Some(self.entry.queue.waiting() as u64)))
     }
 
-    pub(in crate::store) fn join_queue(&mut self, request: NextWaiter) {
+    pub(in crate::store) fn join_queue(&mut self, request: Request<O>) {
         let now = self.now;
         self.queued
             .insert(request.owner, (self.key.clone(), now + ENTRY_TTL), |(_, expires)| *expires <= now);
@@ -227,7 +258,7 @@ impl Transaction<'_> {
     }
 
     /// Removes the owner from the queue. Returns whether it was queued.
-    pub(in crate::store) fn leave_queue(&mut self, owner: OwnerToken) -> bool {
+    pub(in crate::store) fn leave_queue(&mut self, owner: O) -> bool {
         let was_queued = self.entry.queue.leave(&owner);
         if was_queued {
             self.queued.values.remove(&owner);
@@ -239,7 +270,7 @@ impl Transaction<'_> {
     pub(in crate::store) fn grant(
         &mut self,
         permit: usize,
-        owner: OwnerToken,
+        owner: O,
         ttl: Duration,
         fence: Option<FencingToken>,
     ) {
@@ -258,7 +289,7 @@ impl Transaction<'_> {
         self.leave_queue(owner);
     }
 
-    pub(in crate::store) fn renew(&mut self, owner: OwnerToken, ttl: Duration) -> bool {
+    pub(in crate::store) fn renew(&mut self, owner: O, ttl: Duration) -> bool {
         let now = self.now;
         if self.is_broken(owner) {
             return false;
@@ -272,9 +303,18 @@ impl Transaction<'_> {
         true
     }
 
+    /// Renews the lease of an owner whose completion record the caller stores if this returns true.
+    pub(in crate::store) fn renew_for_completion(&mut self, owner: O, ttl: Duration) -> bool {
+        let holds = self.renew(owner, ttl);
+        if holds {
+            // Waiters with `once` read the completion record after each of their requests.
+            self.entry.queue.make_all_retry();
+        }
+        holds
+    }
+
     pub(in crate::store) fn done(&self) -> Option<Done> {
-        let DoneRecord { by, until, result } = self.entry.done.as_ref()?;
-        Some(Done::new(Holder::new(self.key.name(), by), Some(*until - self.now), result.clone()))
+        Some(self.entry.done.as_ref()?.to_done(self.key, self.now))
     }
 
     /// Returns the holder of a permit. For permit 0, it includes the number of waiters, and falls back to the
@@ -300,14 +340,14 @@ impl Transaction<'_> {
         [0].into_iter().chain(others).filter_map(|permit| self.holder(permit)).collect()
     }
 
-    pub(in crate::store) fn is_broken(&self, owner: OwnerToken) -> bool {
+    pub(in crate::store) fn is_broken(&self, owner: O) -> bool {
         // The id is a hash, so only compute it if there is a tombstone.
-        let id = LazyCell::new(|| HolderId::from(&owner));
+        let id = LazyCell::new(|| owner.id());
         self.entry.tombstones.iter().any(|(holder, _)| *holder == *id)
     }
 
     /// Returns the first permit that is neither held nor promised to a waiter ahead of the owner.
-    pub(in crate::store) fn permit_for(&self, owner: OwnerToken) -> Option<usize> {
+    pub(in crate::store) fn permit_for(&self, owner: O) -> Option<usize> {
         if self.key.is_shared() {
             let is_open =
                 self.entry.fault.is_none() && self.lease(0).is_none_or(|lease| lease.first_reader.is_some());
@@ -316,17 +356,17 @@ impl Transaction<'_> {
         self.available_to(&owner).first(self.key.permits())
     }
 
-    fn available_to(&self, owner: &OwnerToken) -> FreePermits<'_> {
+    fn available_to(&self, owner: &O) -> FreePermits<'_, O> {
         self.entry.queue.available_to(owner, self.entry.free_permits())
     }
 
     /// Returns the permit's lease, or the lease of the reader that expires last.
-    pub(in crate::store) fn lease(&self, permit: usize) -> Option<&Lease> {
+    pub(in crate::store) fn lease(&self, permit: usize) -> Option<&Lease<O>> {
         self.entry.leases.of_permit(permit)
     }
 
     /// Returns the lease on the permit that the key specifies, if it belongs to `owner`.
-    pub(in crate::store) fn lease_of(&self, owner: OwnerToken) -> Option<&Lease> {
+    pub(in crate::store) fn lease_of(&self, owner: O) -> Option<&Lease<O>> {
         self.entry.leases.get(&owner).filter(|lease| lease.permit == self.key.permit())
     }
 }

@@ -4,69 +4,64 @@ use std::{collections::BTreeMap, mem, ops::Range};
 
 use tokio::time::Instant;
 
+use super::owner::Owner;
 use crate::{
-    types::{
-        holder::Holder,
-        token::{FencingToken, OwnerToken},
-    },
+    types::{holder::Holder, token::FencingToken},
     util::sys::HashMap,
 };
 
-pub(in crate::store) struct Lease {
+pub(in crate::store) struct Lease<O> {
     /// Readers share permit 0.
     pub(in crate::store) permit: usize,
-    pub(in crate::store) owner: OwnerToken,
+    pub(in crate::store) owner: O,
     pub(in crate::store) expires: Instant,
     /// The fencing token, if one was requested. It serves as the key's fencing counter while the lease lasts.
     pub(in crate::store) fence: Option<FencingToken>,
     /// For a reader's lease, the reader that was first. It identifies the readers as one holder.
-    pub(in crate::store) first_reader: Option<OwnerToken>,
+    pub(in crate::store) first_reader: Option<O>,
     /// Whether the lease was granted through a hint, which the owner may have missed.
     pub(in crate::store) is_handed_over: bool,
 }
 
-impl Lease {
+impl<O: Owner> Lease<O> {
     /// Returns the lease's holder, without its remaining time.
     pub(in crate::store) fn holder(&self, key: &str) -> Holder {
         match &self.first_reader {
-            Some(first) => Holder::of_readers(key, first.into(), first.drawn_at()),
-            None => Holder::new(key, &self.owner),
+            Some(first) => Holder::of_readers(key, first.id(), first.since()),
+            None => self.owner.holder(key),
         }
     }
 }
 
 /// A set of leases, with at most one for each owner. Only [`iter`](Self::iter) visits all of them.
-#[derive(Default)]
-pub(in crate::store) enum Leases {
-    #[default]
+pub(in crate::store) enum Leases<O> {
     None,
     /// A plain lock needs no index, and no allocation.
-    One(Lease),
+    One(Lease<O>),
     /// Never empty.
-    Many(Box<Index>),
+    Many(Box<Index<O>>),
 }
 
 /// A lease's permit and expiry, and a serial number that keeps equal leases apart.
 type Position = (usize, Instant, u64);
 
-#[derive(Default)]
-pub(in crate::store) struct Index {
-    by_permit: BTreeMap<Position, OwnerToken>,
-    by_expiry: BTreeMap<(Instant, u64), OwnerToken>,
+pub(in crate::store) struct Index<O> {
+    by_permit: BTreeMap<Position, O>,
+    by_expiry: BTreeMap<(Instant, u64), O>,
     /// Each lease with its serial number.
-    by_owner: HashMap<OwnerToken, (Lease, u64)>,
+    by_owner: HashMap<O, (Lease<O>, u64)>,
     /// One bit for each held permit, so that a search for a free permit skips 64 holders at a time.
     held: Vec<u64>,
     readers: usize,
     last_serial: u64,
 }
 
-impl Leases {
+impl<O: Owner> Leases<O> {
     pub(in crate::store) fn is_empty(&self) -> bool {
         matches!(self, Self::None)
     }
 
-    pub(in crate::store) fn get(&self, owner: &OwnerToken) -> Option<&Lease> {
+    pub(in crate::store) fn get(&self, owner: &O) -> Option<&Lease<O>> {
         match self {
             Self::None => None,
             Self::One(lease) => (lease.owner == *owner).then_some(lease),
@@ -75,7 +70,7 @@ impl Leases {
     }
 
     /// Returns the permit's lease, or the lease of the reader that expires last.
-    pub(in crate::store) fn of_permit(&self, permit: usize) -> Option<&Lease> {
+    pub(in crate::store) fn of_permit(&self, permit: usize) -> Option<&Lease<O>> {
         match self {
             Self::None => None,
             Self::One(lease) => (lease.permit == permit).then_some(lease),
@@ -84,7 +79,7 @@ impl Leases {
     }
 
     /// Returns the leases, ordered by permit.
-    pub(in crate::store) fn iter(&self) -> impl Iterator<Item = &Lease> {
+    pub(in crate::store) fn iter(&self) -> impl Iterator<Item = &Lease<O>> {
         let (one, index) = match self {
             Self::None => (None, None),
             Self::One(lease) => (Some(lease), None),
@@ -104,7 +99,7 @@ impl Leases {
     }
 
     /// Returns when the next lease expires, and its owner.
-    pub(in crate::store) fn next_expiry(&self) -> Option<(Instant, &OwnerToken)> {
+    pub(in crate::store) fn next_expiry(&self) -> Option<(Instant, &O)> {
         match self {
             Self::None => None,
             Self::One(lease) => Some((lease.expires, &lease.owner)),
@@ -113,11 +108,11 @@ impl Leases {
     }
 
     /// Adds the lease of an owner that has none.
-    pub(in crate::store) fn insert(&mut self, lease: Lease) {
-        *self = match mem::take(self) {
+    pub(in crate::store) fn insert(&mut self, lease: Lease<O>) {
+        *self = match mem::replace(self, Self::None) {
             Self::None => Self::One(lease),
             Self::One(first) => {
-                let mut index = Box::<Index>::default();
+                let mut index = Box::new(Index::new());
                 index.insert(first);
                 index.insert(lease);
                 Self::Many(index)
@@ -129,8 +124,8 @@ impl Leases {
         };
     }
 
-    pub(in crate::store) fn remove(&mut self, owner: &OwnerToken) -> Option<Lease> {
-        let (rest, removed) = match mem::take(self) {
+    pub(in crate::store) fn remove(&mut self, owner: &O) -> Option<Lease<O>> {
+        let (rest, removed) = match mem::replace(self, Self::None) {
             Self::One(lease) if lease.owner == *owner => (Self::None, Some(lease)),
             Self::Many(mut index) => {
                 let removed = index.remove(owner);
@@ -143,7 +138,7 @@ impl Leases {
     }
 
     /// Changes the owner's lease, if there is one.
-    pub(in crate::store) fn update(&mut self, owner: &OwnerToken, change: impl FnOnce(&mut Lease)) {
+    pub(in crate::store) fn update(&mut self, owner: &O, change: impl FnOnce(&mut Lease<O>)) {
         if let Some(mut lease) = self.remove(owner) {
             change(&mut lease);
             self.insert(lease);
@@ -174,19 +169,30 @@ impl Leases {
     }
 }
 
-impl Index {
-    fn get(&self, owner: &OwnerToken) -> Option<&Lease> {
+impl<O: Owner> Index<O> {
+    fn new() -> Self {
+        Self {
+            by_permit: BTreeMap::new(),
+            by_expiry: BTreeMap::new(),
+            by_owner: HashMap::default(),
+            held: Vec::new(),
+            readers: 0,
+            last_serial: 0,
+        }
+    }
+
+    fn get(&self, owner: &O) -> Option<&Lease<O>> {
         self.by_owner.get(owner).map(|(lease, _)| lease)
     }
 
-    fn of_permit(&self, permit: usize) -> Option<&Lease> {
+    fn of_permit(&self, permit: usize) -> Option<&Lease<O>> {
         // No lease expires before the first one, so this position is between the two permits' leases.
         let ((earliest, _), _) = self.by_expiry.first_key_value()?;
         let ((found, ..), owner) = self.by_permit.range(..(permit + 1, *earliest, 0)).next_back()?;
         self.get(owner).filter(|_| *found == permit)
     }
 
-    fn insert(&mut self, lease: Lease) {
+    fn insert(&mut self, lease: Lease<O>) {
         self.last_serial += 1;
         let (serial, word) = (self.last_serial, lease.permit / 64);
         if self.held.len() <= word {
@@ -199,7 +205,7 @@ impl Index {
         self.by_owner.insert(lease.owner, (lease, serial));
     }
 
-    fn remove(&mut self, owner: &OwnerToken) -> Option<Lease> {
+    fn remove(&mut self, owner: &O) -> Option<Lease<O>> {
         let (lease, serial) = self.by_owner.remove(owner)?;
         self.by_permit.remove(&(lease.permit, lease.expires, serial));
         self.by_expiry.remove(&(lease.expires, serial));
@@ -238,14 +244,14 @@ fn lowest_bits(count: usize) -> u64 {
 }
 
 /// The permits that are neither held nor promised to a waiter. Each waiter is promised the lowest one.
-pub(in crate::store) struct FreePermits<'a> {
-    leases: &'a Leases,
+pub(in crate::store) struct FreePermits<'a, O> {
+    leases: &'a Leases<O>,
     lowest: usize,
 }
 
-impl<'a> FreePermits<'a> {
+impl<'a, O: Owner> FreePermits<'a, O> {
     /// Returns the permits that `leases` leave free, or none at all if the key `is_blocked`.
-    pub(in crate::store) fn new(leases: &'a Leases, is_blocked: bool) -> Self {
+    pub(in crate::store) fn new(leases: &'a Leases<O>, is_blocked: bool) -> Self {
         Self { leases, lowest: if is_blocked { usize::MAX } else { leases.first_free_from(0) } }
     }
 
