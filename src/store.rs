@@ -12,8 +12,9 @@
 #[cfg(feature = "postgres")]
 pub use distlock_core::PostgresStore;
 pub use distlock_core::{
-    Acquired, Capabilities, DiagnosisFuture, Done, Enqueue, HandOver, Hint, HintFuture, HolderPages, Key,
-    MemoryStore, Moment, NextWaiter, OwnerToken, PageFuture, QuorumStore, Store, StoreFuture,
+    Acquired, Capabilities, DiagnosisFuture, Done, Enqueue, FileStore, HandOver, Hint, HintFuture,
+    HolderPages, Key, MemoryStore, Moment, NextWaiter, OwnerToken, PageFuture, QuorumStore, Store,
+    StoreFuture,
 };
 #[cfg(feature = "redis")]
 pub use distlock_core::{ClusterStore, RedisStore};

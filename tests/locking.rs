@@ -9,6 +9,7 @@ mod events;
 #[cfg(feature = "postgres")]
 #[macro_use]
 mod every_store;
+mod file;
 mod lease;
 #[cfg(feature = "postgres")]
 mod read_write;

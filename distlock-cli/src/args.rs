@@ -79,6 +79,7 @@ URLs:
   redlock://host1,host2,host3                 Redlock, on independent servers
   postgres://user@host:port/database          PostgreSQL; use sslmode and sslrootcert for TLS
   postgres:///database?host=/run/postgresql   PostgreSQL, over a Unix socket
+  file:///path/to/directory                   no server, for the processes of this machine
   redis://host/?namespace=shop&ttl=10s        settings are query parameters
 
 Environment:

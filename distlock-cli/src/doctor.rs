@@ -29,8 +29,8 @@ pub(crate) async fn run(servers: &Servers, as_json: bool) -> Result<u8, Failure>
         .iter()
         .flat_map(|server| rows(server).into_iter().map(|check| (&*server.name, check)))
         .collect();
-    // Problems with a Redis deployment as a whole only show up in `connect`. On PostgreSQL, the diagnosis covers them.
-    if diagnosis.worst() != Some(CheckState::Broken) && !diagnosis.servers.iter().any(uses_schema) {
+    // Problems with a Redis deployment as a whole only show up in `connect`. The other stores' diagnoses cover them.
+    if diagnosis.worst() != Some(CheckState::Broken) && !diagnosis.servers.iter().any(covers_connecting) {
         checks.push((
             "all",
             match servers.connect().await {
@@ -53,8 +53,8 @@ pub(crate) async fn run(servers: &Servers, as_json: bool) -> Result<u8, Failure>
     Ok(if is_broken { BROKEN } else { 0 })
 }
 
-fn uses_schema(server: &ServerDiagnosis) -> bool {
-    server.checks.iter().any(|check| check.subject == CheckSubject::Schema)
+fn covers_connecting(server: &ServerDiagnosis) -> bool {
+    server.checks.iter().any(|check| matches!(check.subject, CheckSubject::Schema | CheckSubject::Directory))
 }
 
 /// One line of the table.
@@ -159,6 +159,9 @@ fn row(check: &Check) -> Row {
         CheckSubject::Failover => "failover",
         CheckSubject::Schema => "schema",
         CheckSubject::Publication => "publication",
+        CheckSubject::Directory => "directory",
+        CheckSubject::FileSystem => "file system",
+        CheckSubject::Files => "files",
         _ => "other",
     };
     Row { name, state: check.state, finding: with_cli_names(&check.finding) }

@@ -27,7 +27,8 @@ impl Servers {
     /// Fails with [`USAGE`] if the URL is missing or a file cannot be read.
     pub(crate) fn from_options(options: &ServerOptions) -> Result<Self, Failure> {
         let missing = "no server URL; pass `--url redis://host` or `--url postgres://user@host/database`, \
-                       or set DISTLOCK_URL";
+                       or set DISTLOCK_URL; for the processes of one machine, `--url file:///directory` needs no \
+                       server";
         let url = options.url.clone().filter(|url| !url.is_empty()).ok_or_else(|| Failure::usage(missing))?;
         let (username, password) = (env_var("DISTLOCK_USERNAME")?, env_var("DISTLOCK_PASSWORD")?);
         Ok(Self { url, username, password, tls: tls(options)? })

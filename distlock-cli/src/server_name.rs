@@ -2,6 +2,12 @@
 
 /// Returns the servers and the database that `url` refers to. `variable` reads an environment variable.
 pub(crate) fn server_name(url: &str, variable: impl Fn(&str) -> Option<String>) -> String {
+    if let Some((_, rest)) =
+        url.trim().split_once(':').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("file"))
+    {
+        // A path has no login, and may contain `@`.
+        return rest.strip_prefix("//").unwrap_or(rest).split('?').next().unwrap_or_default().to_owned();
+    }
     let (scheme, rest) = url.trim().split_once("://").unwrap_or_default();
     let rest = without_login(rest);
     let (location, parameters) = rest.split_once('?').unwrap_or((rest, ""));
@@ -64,6 +70,8 @@ mod tests {
             ("redis-sentinel://h1,h2/orders", "h1,h2/orders"),
             ("unix:///run/redis.sock", "/run/redis.sock"),
             ("memory://", "memory"),
+            ("file:///home/a@b/locks?namespace=shop", "/home/a@b/locks"),
+            ("file:locks", "locks"),
             ("postgres://app:secret@db:6432/shop?sslmode=require", "db:6432/shop"),
             ("postgres://app:se?cr@et@db/shop", "db/shop"),
             ("postgres://app:se@cr?et@db?namespace=shop", "db"),

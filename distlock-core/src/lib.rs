@@ -1,4 +1,4 @@
-//! Distributed locks for async Rust, backed by Redis, PostgreSQL or an in-memory store.
+//! Distributed locks for async Rust, backed by Redis, PostgreSQL, a local directory or an in-memory store.
 //!
 //! This crate is the engine of `distlock`, which re-exports it and adds the `#[distributed_lock]` attribute.
 //! Use it directly if you do not need the attribute.
@@ -92,8 +92,8 @@ pub use store::PostgresStore;
 pub use store::Tls;
 pub use store::{
     Acquired, Capabilities, Check, CheckState, CheckSubject, ClockDifference, Diagnosis, DiagnosisFuture,
-    Done, Enqueue, HandOver, Hint, HintFuture, HolderPages, MemoryStore, NextWaiter, PageFuture, QuorumStore,
-    Right, ServerDiagnosis, Store, StoreFuture,
+    Done, Enqueue, FileStore, HandOver, Hint, HintFuture, HolderPages, MemoryStore, NextWaiter, PageFuture,
+    QuorumStore, Right, ServerDiagnosis, Store, StoreFuture,
 };
 #[cfg(feature = "redis")]
 pub use store::{ClusterStore, RedisStore};

@@ -4,6 +4,7 @@ use std::{future::Future, time::Duration};
 
 use tokio::runtime::Builder;
 
+mod file;
 mod health;
 mod idempotency;
 mod leaders;

@@ -2,7 +2,8 @@
 
 const MESSAGES: &str = include_str!("../tidy/messages.txt");
 /// The files with the tests that produce events.
-const TESTS: [&str; 10] = [
+const TESTS: [&str; 11] = [
+    include_str!("file.rs"),
     include_str!("idempotency.rs"),
     include_str!("leaders.rs"),
     include_str!("memory.rs"),

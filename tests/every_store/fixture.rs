@@ -1,13 +1,23 @@
 //! A running store, and the faults that a test can inject. No other file knows which store it tests.
 
-use distlock::{Key, LockManager, LockManagerBuilder, MemoryStore, PostgresStore, RedisStore, Store};
-use test_support::{PgBouncer, PostgresServer, RedisServer};
+use std::{
+    fs::{self, File},
+    sync::Mutex,
+};
+
+use distlock::{
+    Key, LockManager, LockManagerBuilder, MemoryStore, PostgresStore, RedisStore, Store, store::FileStore,
+};
+use test_support::{PgBouncer, PostgresServer, RedisServer, TempDir};
 
 use super::{LONG, TIMEOUT};
+use crate::file::format::{EMPTY_SHARD, bytes};
 
 /// An empty store that belongs to one test.
 pub(crate) enum Fixture {
     Memory(MemoryStore),
+    /// With the shards that are locked during a pause.
+    File(TempDir, Mutex<Vec<File>>),
     Redis(RedisServer),
     /// Clients connect through the pooler if there is one. Faults always affect the server.
     Postgres(PostgresServer, Option<PgBouncer>),
@@ -16,6 +26,10 @@ pub(crate) enum Fixture {
 impl Fixture {
     pub(crate) fn memory() -> Self {
         Self::Memory(MemoryStore::new())
+    }
+
+    pub(crate) fn file() -> Self {
+        Self::File(TempDir::new(), Mutex::default())
     }
 
     pub(crate) fn redis() -> Self {
@@ -35,6 +49,7 @@ impl Fixture {
     fn url(&self) -> String {
         match self {
             Self::Memory(_) => no_server(),
+            Self::File(directory, _) => directory.lock_url(),
             Self::Redis(server) => server.url(),
             Self::Postgres(server, None) => server.url(),
             Self::Postgres(_, Some(pooler)) => pooler.url(),
@@ -66,6 +81,7 @@ impl Fixture {
         let url = || format!("{}?response_timeout={}s", self.url(), TIMEOUT.as_secs());
         match self {
             Self::Memory(store) => Box::new(store.clone()),
+            Self::File(..) => Box::new(FileStore::open(&url()).unwrap()),
             Self::Redis(_) => Box::new(RedisStore::open(&url()).unwrap()),
             Self::Postgres(..) => Box::new(PostgresStore::open(&url()).unwrap()),
         }
@@ -75,7 +91,8 @@ impl Fixture {
     pub(crate) async fn delete(&self, name: &str) {
         let key = Key::new(distlock::DEFAULT_NAMESPACE, name).unwrap();
         let deleted = match self {
-            Self::Memory(store) => {
+            Self::Memory(_) | Self::File(..) => {
+                let store = self.store();
                 let holder = store.inspect(&key).await.unwrap().expect("the key is held");
                 store.break_lock(&key, holder.id().unwrap()).await.unwrap().into()
             }
@@ -92,6 +109,18 @@ impl Fixture {
     pub(crate) fn pause(&self) {
         match self {
             Self::Memory(_) => no_server(),
+            // As if stopped processes had locked every shard.
+            Self::File(directory, locked) => {
+                for number in 0..=u8::MAX {
+                    let path = directory.locks().join(format!("shards/{number:02x}"));
+                    if !path.exists() {
+                        fs::write(&path, bytes(EMPTY_SHARD)).unwrap();
+                    }
+                    let shard = File::open(path).unwrap();
+                    shard.lock().unwrap();
+                    locked.lock().unwrap().push(shard);
+                }
+            }
             Self::Redis(server) => server.pause(),
             Self::Postgres(server, _) => server.pause(),
         }
@@ -101,6 +130,9 @@ impl Fixture {
     pub(crate) fn resume(&self) {
         match self {
             Self::Memory(_) => no_server(),
+            Self::File(_, locked) => {
+                locked.lock().unwrap().drain(..).for_each(|shard| shard.unlock().unwrap())
+            }
             Self::Redis(server) => server.resume(),
             Self::Postgres(server, _) => server.resume(),
         }
@@ -110,6 +142,8 @@ impl Fixture {
     pub(crate) fn kill(&mut self) {
         match self {
             Self::Memory(_) => no_server(),
+            // As if the volume were unmounted.
+            Self::File(directory, _) => fs::rename(directory.locks(), directory.path().join("away")).unwrap(),
             Self::Redis(server) => server.stop(),
             Self::Postgres(server, _) => server.kill(),
         }
@@ -119,6 +153,7 @@ impl Fixture {
     pub(crate) fn restart(&mut self) {
         match self {
             Self::Memory(_) => no_server(),
+            Self::File(directory, _) => fs::rename(directory.path().join("away"), directory.locks()).unwrap(),
             Self::Redis(server) => server.start_again(),
             Self::Postgres(server, _) => server.start_again(),
         }

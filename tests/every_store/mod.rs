@@ -17,7 +17,7 @@ macro_rules! on_every_store {
         on_every_store!(@servers_and [] $test);
     };
     (@servers_and [$($other:ident)?] $test:ident) => {
-        on_every_store!(@each [$($other)? redis postgres pgbouncer] $test);
+        on_every_store!(@each [$($other)? file redis postgres pgbouncer] $test);
     };
     (@each [$($store:ident)+] $test:ident) => {
         mod $test {$(

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use distlock::{
     Acquired, FencingToken, Key, MemoryStore, OwnerToken, QuorumStore, RedisStore, Store, StoreErrorKind,
+    store::FileStore,
 };
 use distlock_store_tests::{contract, hand_over, heal, holders, once, permits, quorum_node};
-use test_support::{RedisServer, eventually, in_time};
+use test_support::{RedisServer, TempDir, eventually, in_time};
 
 mod frozen_store;
 mod hidden_names;
@@ -109,6 +110,19 @@ async fn the_redis_store_keeps_the_contract() {
     permits(&store).await;
     // As far as the server can tell, the second one is another process.
     hand_over(&store, &RedisStore::open(&server.url()).unwrap()).await;
+}
+
+#[tokio::test]
+async fn the_file_store_keeps_the_contract() {
+    let directory = TempDir::new();
+    let open = || FileStore::open(&format!("{}?response_timeout=5s", directory.lock_url())).unwrap();
+    let store = open();
+    contract(&store).await;
+    holders(&store).await;
+    once(&store).await;
+    permits(&store).await;
+    distlock_store_tests::readers(&store).await;
+    distlock_store_tests::wait_queue(&store, &open()).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -4,6 +4,7 @@ mod cases;
 mod conflicts;
 mod connecting;
 mod doctor;
+mod file;
 mod holders;
 #[cfg(target_os = "linux")]
 mod many_keys;

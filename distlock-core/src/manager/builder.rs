@@ -44,6 +44,8 @@ impl LockManager {
     /// - `unix:///path` or `redis+unix:///path`: a single server on a Unix socket.
     /// - `postgres://[user:password@]host[:port],../database`: a PostgreSQL database, with the `postgres`
     ///   feature. `postgresql://` is an alias. This creates the `distlock` schema if it is missing.
+    /// - `file:///absolute/directory` or `file:relative/directory`: a directory, for the processes of one
+    ///   machine. This creates the directory if its parent exists. See `distlock::guide::file`.
     /// - `memory://`: an in-memory store, which does not exclude other processes.
     ///
     /// With the `tls` feature, you can also use `rediss://`, `valkeys://`, `rediss-sentinel://`,
@@ -56,7 +58,7 @@ impl LockManager {
     /// | Setting | Applies to |
     /// | --- | --- |
     /// | `namespace`, `ttl`, `response_timeout`, `owner` | every store |
-    /// | `connect_timeout` | every store except `memory://` |
+    /// | `connect_timeout` | every store except `file://` and `memory://` |
     /// | `fence_lifetime` | every Redis deployment |
     /// | `failover_delay`, `replicas` | a single Redis server, or Sentinel |
     /// | `restart_delay` | Redlock |
@@ -401,7 +403,7 @@ impl LockManagerBuilder {
     /// Turn this off if only your migrations may change the database. [`connect`](Self::connect) and lock calls
     /// then fail with [`LockError::Store`] until you have applied the output of `distlock schema`.
     ///
-    /// Redis and `memory://` have no schema, and ignore this setting. With [`store`](Self::store), `false` is an
+    /// Only PostgreSQL has a schema, so other URLs ignore this setting. With [`store`](Self::store), `false` is an
     /// error, because that store is already configured.
     ///
     /// # Examples

@@ -29,7 +29,7 @@ impl LockRequest {
                 name,
                 "this store does not support read-write locks (it is Redlock, which has no wait queue to keep \
                  readers from starving writers, or a custom store without readers); remove `shared`, or use a \
-                 single Redis server, Redis Cluster, PostgreSQL or the in-memory store",
+                 single Redis server, Redis Cluster, PostgreSQL, `file://` or the in-memory store",
             ));
         }
         Ok(key)
@@ -100,7 +100,7 @@ impl Options {
             _ if permit_limit == 1 => Err(misuse(
                 key,
                 "this store does not support semaphores (it is Redlock, or a custom store without permits); \
-                 remove `permits`, or use a single Redis server, Redis Cluster, PostgreSQL or the in-memory store",
+                 remove `permits`, or use a single Redis server, Redis Cluster, PostgreSQL, `file://` or the in-memory store",
             )),
             permits if permit_limit == MAX_BUILT_IN_PERMITS => Err(misuse(
                 key,

@@ -98,6 +98,12 @@ pub enum CheckSubject {
     /// Whether a PostgreSQL publication includes distlock's tables, which its subscribers then need too. Only
     /// reported if there is such a publication.
     Publication,
+    /// Whether this user can use the directory of a `file://` store, and whether other users can interfere.
+    Directory,
+    /// Whether the directory of a `file://` store is on a local file system that other processes can share.
+    FileSystem,
+    /// Whether the lease files of a `file://` store are intact, writable and not blocked by a stopped process.
+    Files,
 }
 
 /// The outcome of a [`Check`], ordered from best to worst.

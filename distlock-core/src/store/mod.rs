@@ -5,6 +5,7 @@
 //! - `redis`: the stores for Redis, Sentinel and Redis Cluster
 //! - `postgres`: the store for PostgreSQL
 //! - `quorum`: Redlock, on top of any stores
+//! - `file`: the store for the processes of one machine
 //! - `memory`: the in-memory store
 //! - `rules`: granting a key, for the stores without a server
 //! - `factory`: a store that has been chosen, but not yet created
@@ -21,6 +22,7 @@ mod cache;
 mod contract;
 pub(crate) mod diagnosis;
 pub(crate) mod factory;
+mod file;
 pub(crate) mod grant;
 pub(crate) mod memory;
 pub(crate) mod overrides;
@@ -41,6 +43,7 @@ pub use contract::{
 };
 pub(crate) use contract::{Completion, GrantTerms};
 pub use diagnosis::{Check, CheckState, CheckSubject, ClockDifference, Diagnosis, Right, ServerDiagnosis};
+pub use file::FileStore;
 pub use memory::MemoryStore;
 #[cfg(feature = "postgres")]
 pub use postgres::PostgresStore;

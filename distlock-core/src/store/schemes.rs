@@ -4,7 +4,7 @@
 use super::url::needs_feature;
 use super::{
     factory::StoreFactory,
-    memory,
+    file, memory,
     overrides::{Accepts, Overrides},
     url::{SUPPORTED_URLS, split_scheme},
 };
@@ -35,6 +35,7 @@ impl AnyFactory {
 pub(crate) fn parse(url: &str, builder: &mut Overrides) -> Result<AnyFactory, String> {
     let (scheme, rest) = split_scheme(url)?;
     match &*scheme.to_ascii_lowercase() {
+        "file" => file::parse_url(rest, builder).map(AnyFactory::Common),
         "memory" => memory::url::parse(rest, builder).map(AnyFactory::Common),
         "redis" | "rediss" | "valkey" | "valkeys" | "unix" | "redis+unix" | "redis-cluster"
         | "rediss-cluster" | "redis-sentinel" | "rediss-sentinel" | "redlock" | "redlocks" => {

@@ -338,6 +338,20 @@ pub(crate) fn unsafe_server_config(server: &str, finding: &str) {
     event!(warn, server, finding, "unsafe Redis configuration");
 }
 
+/// `connect` has opened a `file://` store.
+pub(crate) fn lock_directory(directory: &str, file_system: Option<&str>) {
+    event!(
+        info,
+        directory,
+        file_system,
+        "locks only exclude the processes of this machine that use this directory"
+    );
+}
+
+pub(crate) fn unsafe_lock_directory(directory: &str, finding: &str) {
+    event!(warn, directory, finding, "unsafe lock directory");
+}
+
 /// `sslmode=prefer` is about to fall back to a connection without TLS.
 #[cfg(feature = "postgres")]
 pub(crate) fn tls_failed(server: &str, error: &StoreError) {

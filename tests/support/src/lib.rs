@@ -16,6 +16,7 @@ mod redis_server;
 mod rewriting_proxy;
 mod scratch;
 mod sentinels;
+mod temp_dir;
 mod twemproxy;
 mod wait;
 
@@ -29,6 +30,8 @@ pub use proxy::Proxy;
 pub use redis_cluster::RedisCluster;
 pub use redis_server::{RedisServer, free_port};
 pub use rewriting_proxy::{RewritingProxy, Words};
+pub use scratch::{NOBODY, unprivileged, user_id};
 pub use sentinels::Watched;
+pub use temp_dir::TempDir;
 pub use twemproxy::Twemproxy;
 pub use wait::{eventually, in_time};

@@ -17,7 +17,7 @@ use std::{
 };
 
 /// The user and group id of `nobody`.
-const NOBODY: u32 = 65_534;
+pub const NOBODY: u32 = 65_534;
 
 /// Waits until its input is closed. Then stops the server if it is still running, and removes the directory.
 const CLEAN_UP: &str = r#"
@@ -91,7 +91,11 @@ impl Drop for Scratch {
     }
 }
 
-pub(crate) fn user_id() -> u32 {
+/// Returns the id of the user that runs the tests.
+///
+/// # Panics
+/// If the `id` program fails.
+pub fn user_id() -> u32 {
     static ID: OnceLock<u32> = OnceLock::new();
     *ID.get_or_init(|| {
         let output = Command::new("id").arg("-u").output().expect("id runs").stdout;
@@ -100,7 +104,7 @@ pub(crate) fn user_id() -> u32 {
 }
 
 /// Prepares a command that runs as `nobody` if the tests run as root.
-pub(crate) fn unprivileged(program: impl AsRef<OsStr>) -> Command {
+pub fn unprivileged(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     command.current_dir("/");
     if user_id() == 0 {

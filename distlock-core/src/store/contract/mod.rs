@@ -45,8 +45,8 @@ pub type StoreFuture<T> = Pin<Box<dyn Future<Output = Result<T, StoreError>> + S
 
 /// A storage backend for leases.
 ///
-/// distlock includes stores for Redis, Redis Cluster, Redlock, PostgreSQL and process memory. To keep locks
-/// somewhere else, such as in another database, implement this trait and pass your store to
+/// distlock includes stores for Redis, Redis Cluster, Redlock, PostgreSQL, a local directory and process memory.
+/// To keep locks somewhere else, such as in another database, implement this trait and pass your store to
 /// [`LockManagerBuilder::store`](crate::LockManagerBuilder::store). You can also wrap an existing store, as
 /// in the example below.
 ///
@@ -98,7 +98,7 @@ pub type StoreFuture<T> = Pin<Box<dyn Future<Output = Result<T, StoreError>> + S
 ///   [`register_waiter`](Self::register_waiter), [`release_and_hand_over`](Self::release_and_hand_over) and
 ///   [`hint`](Self::hint).
 ///
-/// The Redis and PostgreSQL stores only send hints to queued owners, so a wrapper must forward all five
+/// The Redis, PostgreSQL and file stores only send hints to queued owners, so a wrapper must forward all five
 /// methods.
 ///
 /// # Examples
@@ -495,7 +495,7 @@ pub trait Store: Send + Sync + 'static {
 
 fn once_unsupported<T>() -> StoreFuture<T> {
     let detail = "this store does not support `once` (completion records); use a single Redis server, Redis \
-                  Cluster, PostgreSQL or the in-memory store";
+                  Cluster, PostgreSQL, `file://` or the in-memory store";
     Box::pin(async move { Err(StoreError::new(StoreErrorKind::Unfit, detail)) })
 }
 

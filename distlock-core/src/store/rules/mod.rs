@@ -10,5 +10,6 @@ mod queue;
 
 pub(crate) use entry::Fault;
 pub(super) use entry::{DoneRecord, Entry, Fences, MIN_TOMBSTONE_TTL, Transaction};
+pub(super) use leases::Lease;
 pub(super) use owner::Owner;
-pub(super) use queue::Request;
+pub(super) use queue::{Queue, Request, Waiter};

@@ -41,11 +41,11 @@ pub(in crate::store) struct Waiter<O> {
     /// How many holders the waiter allows. Callers may disagree on that.
     pub(in crate::store) permits: usize,
     pub(in crate::store) is_reader: bool,
-    expires: Instant,
+    pub(in crate::store) expires: Instant,
     /// The caller has learned that it is queued, and has not called `hint` since.
-    is_about_to_listen: bool,
+    pub(in crate::store) is_about_to_listen: bool,
     /// Whether the waiter's hint should complete even though its turn has not come.
-    must_retry: bool,
+    pub(in crate::store) must_retry: bool,
 }
 
 impl<O: Owner> Waiter<O> {
@@ -60,6 +60,10 @@ impl<O: Owner> Queue<O> {
     /// Creates a queue of `waiters`, which are in the order in which they are served.
     pub(in crate::store) fn of(waiters: Vec<Waiter<O>>) -> Self {
         Self { waiters, listeners: HashMap::default(), changed: None }
+    }
+
+    pub(in crate::store) fn waiters(&self) -> &[Waiter<O>] {
+        &self.waiters
     }
 
     pub(in crate::store) fn is_empty(&self) -> bool {

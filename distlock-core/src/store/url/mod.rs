@@ -13,11 +13,11 @@ pub use duration::parse as parse_duration;
 /// The supported URL forms, for error messages.
 pub(crate) const SUPPORTED_URLS: &str = "`redis://host[:port][/db]`, `unix:///path`, \
      `redis-cluster://host[:port],..`, `redis-sentinel://host[:port],../service`, \
-     `redlock://host[:port],..[/db]`, `postgres://host[:port]/database` or `memory://` (aliases: \
-     `valkey://`, `redis+unix://`, `postgresql://`; TLS: \
+     `redlock://host[:port],..[/db]`, `postgres://host[:port]/database`, `file:///directory` or `memory://` \
+     (aliases: `valkey://`, `redis+unix://`, `postgresql://`; TLS: \
      `rediss://`, `valkeys://`, `rediss-cluster://`, `rediss-sentinel://`, `redlocks://`)";
 
-/// Trims a URL, and splits it at `://`.
+/// Trims a URL, and splits it at `://`. A `file:` URL keeps its slashes, because a relative path has none.
 pub(super) fn split_scheme(url: &str) -> Result<(&str, &str), String> {
     let url = url.trim_start_matches(is_invisible);
     // Do not trim a trailing namespace. Running programs may already hold locks under the untrimmed name.
@@ -33,6 +33,9 @@ pub(super) fn split_scheme(url: &str) -> Result<(&str, &str), String> {
             "the URL is wrapped in quotes; remove them (some env files keep quotes as part of the value)"
                 .to_owned(),
         );
+    }
+    if let Some(parts) = url.split_once(':').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("file")) {
+        return Ok(parts);
     }
     url.split_once("://").ok_or_else(|| {
         format!("the URL has no scheme; add `redis://` before the host, or use {SUPPORTED_URLS}")

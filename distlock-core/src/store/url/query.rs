@@ -24,6 +24,30 @@ pub(in crate::store) fn set_common(name: &str, value: String, builder: &mut Over
     }
 }
 
+/// Applies the query string of a store that only has the [`COMMON`] parameters.
+pub(in crate::store) fn set_only_common(
+    scheme: &str,
+    query: &str,
+    builder: &mut Overrides,
+) -> Result<(), String> {
+    let mut seen = Vec::new();
+    for (name, value) in pairs(query) {
+        if !COMMON.contains(&name) {
+            let shown = if is_plain_name(name) { format!(" `{name}`") } else { String::new() };
+            return Err(match closest(name, COMMON) {
+                Some(meant) => format!("unknown URL parameter{shown}; did you mean `{meant}`?"),
+                None => format!("URL parameter{shown} is not supported with `{scheme}://`; remove it"),
+            });
+        }
+        if seen.contains(&name) {
+            return Err(duplicate(name));
+        }
+        seen.push(name);
+        set_common(name, decoded(name, value)?, builder)?;
+    }
+    Ok(())
+}
+
 /// Parses the value of a parameter that is a duration.
 pub(in crate::store) fn parse_duration(name: &str, value: &str) -> Result<Duration, String> {
     duration::parse(value).map_err(|wrong| {

@@ -13,7 +13,7 @@ mod inherited;
 const WORKERS: usize = 3;
 
 fn main() {
-    let url = std::env::args().nth(1).expect("the URL of a Redis server");
+    let url = std::env::args().nth(1).expect("the URL of a store");
     if let Some(ending) = std::env::args().nth(2) {
         println!("all children exited: {}", inherited::children_exit(&url, ending == "drain"));
         return;

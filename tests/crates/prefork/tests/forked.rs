@@ -2,14 +2,17 @@
 
 use std::process::Command;
 
-use test_support::RedisServer;
+use test_support::{RedisServer, TempDir};
 
-/// Asserts that the program prints this line.
+/// Asserts that the program prints this line, on Redis and on the file store.
 fn prints(args: &[&str], line: &str) {
-    let server = RedisServer::start();
-    let output = Command::new(env!("CARGO_BIN_EXE_prefork")).arg(server.url()).args(args).output().unwrap();
-    let text = String::from_utf8(output.stdout).unwrap();
-    assert!(text.lines().any(|printed| printed == line), "{text}{}", String::from_utf8_lossy(&output.stderr));
+    let (server, directory) = (RedisServer::start(), TempDir::new());
+    for url in [server.url(), format!("{}?response_timeout=20s", directory.lock_url())] {
+        let output = Command::new(env!("CARGO_BIN_EXE_prefork")).arg(&url).args(args).output().unwrap();
+        let (text, errors) =
+            (String::from_utf8(output.stdout).unwrap(), String::from_utf8_lossy(&output.stderr));
+        assert!(text.lines().any(|printed| printed == line), "{url}: {text}{errors}");
+    }
 }
 
 #[test]

@@ -1,0 +1,135 @@
+//! Moves file operations off the caller's runtime, and limits how long the caller waits for them.
+
+use std::{
+    future::pending,
+    mem,
+    sync::{Arc, mpsc::Sender},
+    time::Duration,
+};
+
+use tokio::{runtime::Handle, sync::oneshot, time::timeout};
+
+use super::{
+    clock,
+    directory::Directory,
+    errors,
+    owner::StoredOwner,
+    shard::Access,
+    state::{Queued, State},
+    watch::Watch,
+    worker::{Job, Message, Worker},
+};
+use crate::{
+    runtime::background_runtime,
+    types::{error::StoreError, key::Key},
+    util::{sync::Mutex, sys},
+};
+
+pub(super) struct Client {
+    pub(super) directory: Arc<Directory>,
+    pub(super) response_timeout: Duration,
+    queued: Arc<Queued>,
+    /// Started on first use.
+    threads: Mutex<Option<Threads>>,
+}
+
+struct Threads {
+    /// The process that started the threads. A forked child starts its own.
+    process: u32,
+    worker: Sender<Message>,
+    background: Handle,
+}
+
+impl Client {
+    pub(super) fn new(directory: Directory, response_timeout: Duration) -> Self {
+        Self {
+            directory: Arc::new(directory),
+            response_timeout,
+            queued: Arc::default(),
+            threads: Mutex::default(),
+        }
+    }
+
+    /// Queues an operation on the first poll, and waits for its result. A queued operation runs even if this future
+    /// is dropped.
+    pub(super) async fn run<T: Send + 'static>(
+        &self,
+        shard: u8,
+        access: Access,
+        operation: impl FnOnce(&mut State) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let (job, response) = Job::new(shard, access, operation);
+        let background = self.send(Message::Job(job))?;
+        self.response(&background, response).await
+    }
+
+    /// Runs slow file operations that need no lock, such as a sync, without delaying the worker.
+    pub(super) async fn run_unlocked<T: Send + 'static>(
+        &self,
+        operation: impl FnOnce(&Directory) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let (background, directory) =
+            (background_runtime().map_err(errors::no_thread)?, Arc::clone(&self.directory));
+        self.response(&background, background.spawn_blocking(move || operation(&directory))).await
+    }
+
+    /// Completes when a queued owner should repeat its request.
+    pub(super) async fn watch(&self, key: Key, owner: StoredOwner) {
+        let (wake, woken) = oneshot::channel();
+        if self.send(Message::Watch(Watch::new(key, owner, wake))).is_err() || woken.await.is_err() {
+            pending::<()>().await;
+        }
+    }
+
+    pub(super) fn is_queued(&self, owner: &StoredOwner) -> bool {
+        self.queued.lock().values.get(owner).is_some_and(|(_, expires)| *expires > clock::now())
+    }
+
+    /// Waits for another thread, which may be stuck in a system call.
+    async fn response<T, E>(
+        &self,
+        background: &Handle,
+        response: impl Future<Output = Result<Result<T, StoreError>, E>>,
+    ) -> Result<T, StoreError> {
+        let response = {
+            // The caller's runtime may shut down before this future completes, and its clock may be paused.
+            let _entered = background.enter();
+            // The worker reports a locked shard after one timeout, with a better message.
+            timeout(self.response_timeout * 2, response)
+        };
+        match response.await {
+            Ok(Ok(result)) => result,
+            Ok(Err(_)) => Err(StoreError::panicked()),
+            Err(_) => Err(errors::stalled(&self.directory.root)),
+        }
+    }
+
+    /// Sends a message to the worker, and returns the background runtime.
+    fn send(&self, message: Message) -> Result<Handle, StoreError> {
+        let mut threads = self.threads.lock();
+        forget_if_inherited(&mut threads);
+        let threads = match &mut *threads {
+            Some(threads) => threads,
+            none => none.insert(self.start_threads().map_err(errors::no_thread)?),
+        };
+        threads.worker.send(message).map_err(|_| StoreError::panicked())?;
+        Ok(threads.background.clone())
+    }
+
+    fn start_threads(&self) -> std::io::Result<Threads> {
+        let worker =
+            Worker::start(Arc::clone(&self.directory), Arc::clone(&self.queued), self.response_timeout)?;
+        Ok(Threads { process: sys::process_id(), worker, background: background_runtime()? })
+    }
+}
+
+impl Drop for Client {
+    fn drop(&mut self) {
+        forget_if_inherited(self.threads.get_mut());
+    }
+}
+
+/// In a forked child, leaks the parent's channel. Dropping it takes a mutex that may have been locked at the fork.
+fn forget_if_inherited(threads: &mut Option<Threads>) {
+    mem::forget(threads.take_if(|threads| threads.process != sys::process_id()));
+}

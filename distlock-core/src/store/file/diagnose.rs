@@ -1,0 +1,126 @@
+//! Checks the lock directory, for `connect` and `doctor`.
+
+use std::{
+    fs::File,
+    io::ErrorKind,
+    path::{Path, PathBuf},
+    thread,
+    time::{Duration, Instant},
+};
+
+use super::{
+    directory::{Directory, Staged},
+    errors, mounts, platform,
+    shard::{Access, Shard},
+};
+use crate::{
+    store::{Check, CheckState, CheckSubject},
+    types::error::StoreError,
+};
+
+/// Where the locks are, and whom they exclude.
+pub(super) struct Scope {
+    /// The directory, with symbolic links resolved.
+    pub(super) path: PathBuf,
+    pub(super) file_system: Option<String>,
+    /// The findings that put mutual exclusion at risk.
+    pub(super) risks: Vec<Check>,
+}
+
+impl Scope {
+    pub(super) fn of(root: &Path) -> Self {
+        let resolved = root
+            .canonicalize()
+            .ok()
+            .or_else(|| Some(root.parent()?.canonicalize().ok()?.join(root.file_name()?)));
+        let path = resolved.unwrap_or_else(|| root.to_owned());
+        let file_system = mounts::file_system_of(&path);
+        let mut risks = Vec::new();
+        if let Some(risk) = file_system.as_deref().and_then(mounts::risk_of) {
+            risks.push(Check::new(CheckSubject::FileSystem, CheckState::Weak, risk));
+        }
+        if platform::is_world_writable(&path) {
+            let risk = "every user can write to the directory, and so can break its locks; use a separate \
+                        directory with mode 700, or 2770 for a group";
+            risks.push(Check::new(CheckSubject::Directory, CheckState::Weak, risk));
+        }
+        Self { path, file_system, risks }
+    }
+}
+
+/// Runs all checks. The only change is a temporary file, which shows whether this user can write.
+pub(super) fn diagnose(directory: &Directory, timeout: Duration) -> Vec<Check> {
+    let broken = |subject, error: StoreError| Check::new(subject, CheckState::Broken, error.to_string());
+    let access = match check_access(directory) {
+        Ok(finding) => Check::new(CheckSubject::Directory, CheckState::Ok, finding),
+        Err(error) => return vec![broken(CheckSubject::Directory, error)],
+    };
+    let Scope { path, file_system, risks: mut checks } = Scope::of(&directory.root);
+    let scope = format!("locks exclude the processes of this machine that use `{}`", path.display());
+    let scope = match &file_system {
+        Some(name) => Check::new(CheckSubject::FileSystem, CheckState::Ok, format!("{scope}, on {name}")),
+        None => {
+            let finding =
+                format!("{scope}; check that it is on a local disk, which this system does not report");
+            Check::new(CheckSubject::FileSystem, CheckState::Unknown, finding)
+        }
+    };
+    for passed in [scope, access] {
+        if checks.iter().all(|check| check.subject != passed.subject) {
+            checks.insert(0, passed);
+        }
+    }
+    if file_system.as_deref().is_some_and(mounts::is_in_memory) {
+        let finding = "the directory is in memory, so a reboot deletes its completion records; use a directory on \
+                       a disk if you use `once`";
+        checks.push(Check::new(CheckSubject::Persistence, CheckState::Weak, finding));
+    }
+    let deadline = Instant::now() + timeout;
+    let failures = (0..=u8::MAX).filter_map(|number| check_shard(directory, number, deadline, timeout).err());
+    checks.extend(failures.map(|error| broken(CheckSubject::Files, error)));
+    if checks.iter().all(|check| check.subject != CheckSubject::Files) {
+        checks.push(Check::new(
+            CheckSubject::Files,
+            CheckState::Ok,
+            "all lease files are intact and writable",
+        ));
+    }
+    checks
+}
+
+fn check_access(directory: &Directory) -> Result<&'static str, StoreError> {
+    directory.check_version()?;
+    let (place, finding) = if directory.root.is_dir() {
+        (&*directory.root, "this user can create and lock files in the directory")
+    } else {
+        let parent = directory.root.parent().filter(|parent| parent.is_dir());
+        let parent = parent.ok_or_else(|| errors::missing_parent(&directory.root))?;
+        (parent, "the directory does not exist yet, and the first lock creates it")
+    };
+    Staged::new(place, place, b"doctor")?.check_locking()?;
+    Ok(finding)
+}
+
+fn check_shard(
+    directory: &Directory,
+    number: u8,
+    deadline: Instant,
+    timeout: Duration,
+) -> Result<(), StoreError> {
+    let path = directory.shard(number);
+    match File::options().write(true).open(&path) {
+        Ok(_) => {}
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        Err(error) => return Err(errors::io("open", &path, error)),
+    }
+    // A shard that is merely in use gets a few attempts, even if another one has used up the time.
+    let mut attempts = 0;
+    while Shard::try_lock(directory, number, Access::Read)?.is_none() {
+        attempts += 1;
+        if attempts > 10 && Instant::now() >= deadline {
+            return Err(errors::locked(&path, timeout));
+        }
+        thread::sleep(Duration::from_millis(1));
+    }
+    Ok(())
+}

@@ -1,0 +1,197 @@
+//! The lock directory: its layout, and how files are created in it.
+
+use std::{
+    fs::{self, File},
+    io::{self, ErrorKind, Write},
+    path::{Path, PathBuf},
+    sync::OnceLock,
+    time::Duration,
+};
+
+use super::{errors, format::VERSION, platform};
+use crate::{
+    types::{error::StoreError, key::Key},
+    util::sys,
+};
+
+const VERSION_FILE: &str = "distlock-version";
+const SHARDS: &str = "shards";
+const RECORDS: &str = "records";
+/// Files are written here before they get their names.
+const STAGING: &str = "staging";
+
+/// The extension of a [`Staged`] file.
+const STAGED: &str = "distlock";
+
+/// The age at which a staged file must belong to a process that was killed.
+const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
+
+pub(super) struct Directory {
+    /// An absolute path. Symbolic links are resolved by each operation, so all processes follow a changed link
+    /// together.
+    pub(super) root: PathBuf,
+    /// Whether the store is only used to look at locks, and so must not create the directory.
+    is_observer: bool,
+    is_prepared: OnceLock<()>,
+}
+
+/// Returns the number of the key's shard. The hash must be the same in every version.
+pub(super) fn shard_of(key: &Key) -> u8 {
+    sha1_smol::Sha1::from(key.as_str()).digest().bytes()[0]
+}
+
+impl Directory {
+    pub(super) fn new(root: PathBuf, is_observer: bool) -> Self {
+        Self { root, is_observer, is_prepared: OnceLock::new() }
+    }
+
+    pub(super) fn shard(&self, shard: u8) -> PathBuf {
+        self.root.join(SHARDS).join(format!("{shard:02x}"))
+    }
+
+    /// Returns the directory with the completion records of a shard's keys.
+    pub(super) fn records(&self, shard: u8) -> PathBuf {
+        self.root.join(RECORDS).join(format!("{shard:02x}"))
+    }
+
+    pub(super) fn record(&self, key: &Key) -> PathBuf {
+        let hash = sha1_smol::Sha1::from(key.as_str()).digest();
+        self.records(hash.bytes()[0]).join(hash.to_string())
+    }
+
+    /// Creates the directory if it is missing, and checks its version.
+    ///
+    /// Does nothing after the first success. A directory that disappears later had leases that may still be in use,
+    /// so creating it again would admit second holders.
+    pub(super) fn prepare(&self) -> Result<(), StoreError> {
+        if self.is_prepared.get().is_some() {
+            return Ok(());
+        }
+        let has_version = self.check_version()?;
+        if !self.is_observer {
+            self.create(has_version)?;
+        } else if !self.root.is_dir() {
+            return Err(errors::missing_directory(&self.root));
+        }
+        let _ = self.is_prepared.set(());
+        Ok(())
+    }
+
+    /// Checks the directory's version, and returns whether it has one yet.
+    pub(super) fn check_version(&self) -> Result<bool, StoreError> {
+        let path = self.root.join(VERSION_FILE);
+        match fs::read(&path).map(|text| String::from_utf8_lossy(&text).trim().parse::<u64>()) {
+            Ok(Ok(VERSION)) => Ok(true),
+            Ok(Ok(version)) if version > VERSION => Err(errors::newer_format(&path, version)),
+            Ok(_) => Err(errors::damaged_version(&path)),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+            Err(error) => Err(errors::io("read", &path, error)),
+        }
+    }
+
+    fn create(&self, has_version: bool) -> Result<(), StoreError> {
+        // A missing parent is a typo or a volume that is not mounted. Creating it would hide that.
+        match platform::create_private_directory(&self.root) {
+            // The parent may be unreadable, and most file systems sync it along with the directory.
+            Ok(()) => drop(self.root.parent().map(platform::sync_directory)),
+            Err(_) if self.root.is_dir() => {}
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                return Err(errors::missing_parent(&self.root));
+            }
+            Err(error) => return Err(errors::io("create", &self.root, error)),
+        }
+        for name in [SHARDS, RECORDS] {
+            self.create_subdirectory(&self.root.join(name))?;
+        }
+        if !has_version {
+            let staged = self.stage(format!("{VERSION}\n").as_bytes())?;
+            staged.sync()?;
+            staged.link_unless_exists(&self.root.join(VERSION_FILE))?;
+            sync(&self.root)?;
+            self.check_version()?;
+        }
+        self.remove_abandoned_files();
+        Ok(())
+    }
+
+    /// Creates a directory inside the lock directory, and returns whether it was missing.
+    pub(super) fn create_subdirectory(&self, path: &Path) -> Result<bool, StoreError> {
+        match fs::create_dir(path).and_then(|()| platform::copy_access(&self.root, path)) {
+            Ok(()) => Ok(true),
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(false),
+            Err(error) => Err(errors::io("create", path, error)),
+        }
+    }
+
+    /// Writes a file that no other process uses yet.
+    pub(super) fn stage(&self, contents: &[u8]) -> Result<Staged, StoreError> {
+        let staging = self.root.join(STAGING);
+        // The directory is usually empty, so a cleaner of temporary files may have removed it.
+        self.create_subdirectory(&staging)?;
+        Staged::new(&staging, &self.root, contents)
+    }
+
+    fn remove_abandoned_files(&self) {
+        for file in fs::read_dir(self.root.join(STAGING)).into_iter().flatten().flatten() {
+            let age = file.metadata().and_then(|metadata| metadata.modified()).map(|time| time.elapsed());
+            if matches!(age, Ok(Ok(age)) if age > ABANDONED_AFTER)
+                && file.path().extension().is_some_and(|extension| extension == STAGED)
+            {
+                let _ = fs::remove_file(file.path());
+            }
+        }
+    }
+}
+
+/// Makes the changes to a directory's list of files survive a power failure.
+pub(super) fn sync(directory: &Path) -> Result<(), StoreError> {
+    platform::sync_directory(directory).map_err(|error| errors::io("sync", directory, error))
+}
+
+/// A complete file under a temporary name, which is deleted on drop. Nobody can see a file half written this way.
+pub(super) struct Staged {
+    path: PathBuf,
+    file: File,
+}
+
+impl Staged {
+    /// Creates the file in `directory`, with the permissions of `root`.
+    pub(super) fn new(directory: &Path, root: &Path, contents: &[u8]) -> Result<Self, StoreError> {
+        let path = directory.join(format!("{}.{STAGED}", sys::random_uuid().simple()));
+        let file =
+            File::create_new(&path).map_err(|error| errors::io("create a file in", directory, error))?;
+        let mut staged = Self { path, file };
+        let written =
+            platform::copy_access(root, &staged.path).and_then(|()| staged.file.write_all(contents));
+        written.map_err(|error| errors::io("write", &staged.path, error))?;
+        Ok(staged)
+    }
+
+    pub(super) fn sync(&self) -> Result<(), StoreError> {
+        self.file.sync_all().map_err(|error| errors::io("sync", &self.path, error))
+    }
+
+    /// Checks that the file system has file locks.
+    pub(super) fn check_locking(&self) -> Result<(), StoreError> {
+        let locked = self.file.try_lock().map_err(io::Error::from).and_then(|()| self.file.unlock());
+        locked.map_err(|error| errors::io("lock", &self.path, error))
+    }
+
+    /// Gives the file its name, unless another process was faster. A rename would replace that process's file.
+    pub(super) fn link_unless_exists(self, name: &Path) -> Result<(), StoreError> {
+        match fs::hard_link(&self.path, name) {
+            Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(errors::io("create", name, error)),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn replace(self, name: &Path) -> Result<(), StoreError> {
+        fs::rename(&self.path, name).map_err(|error| errors::io("replace", name, error))
+    }
+}
+
+impl Drop for Staged {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.path);
+    }
+}

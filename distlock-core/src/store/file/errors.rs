@@ -1,0 +1,113 @@
+//! The errors of the file store.
+
+use std::{io, path::Path, time::Duration};
+
+use super::platform;
+use crate::types::error::{StoreError, StoreErrorKind};
+
+/// Converts an I/O error. `action` is a verb, such as `open`.
+pub(super) fn io(action: &str, path: &Path, error: io::Error) -> StoreError {
+    use io::ErrorKind as Io;
+    let (kind, advice) = match error.kind() {
+        Io::PermissionDenied => {
+            let owner = path.ancestors().find_map(platform::describe_owner).unwrap_or_default();
+            let advice = "run as the owner of the lock directory, or share the directory through a group";
+            (StoreErrorKind::Refused, format!("; {owner}{advice}"))
+        }
+        Io::ReadOnlyFilesystem => {
+            (StoreErrorKind::Refused, "; put the lock directory on a writable file system".to_owned())
+        }
+        Io::StorageFull | Io::QuotaExceeded | Io::FileTooLarge => (
+            StoreErrorKind::Unavailable,
+            "; free some disk space, or raise the quota or the file size limit".to_owned(),
+        ),
+        Io::NotFound => (
+            StoreErrorKind::Unavailable,
+            "; the lock directory was deleted or unmounted, so restore it or restart this process".to_owned(),
+        ),
+        Io::NotADirectory => (StoreErrorKind::Unfit, "; a `file://` URL must specify a directory".to_owned()),
+        Io::Unsupported => (
+            StoreErrorKind::Unfit,
+            "; put the lock directory on a local file system that supports file locks and hard links"
+                .to_owned(),
+        ),
+        _ => (StoreErrorKind::Unavailable, String::new()),
+    };
+    StoreError::new(kind, format!("failed to {action} `{}`: {error}{advice}", path.display()))
+        .with_source(error)
+}
+
+pub(super) fn missing_parent(directory: &Path) -> StoreError {
+    let detail = format!(
+        "failed to create the lock directory `{}`, because its parent does not exist; check the path, or \
+         create the parent",
+        directory.display()
+    );
+    StoreError::new(StoreErrorKind::Unfit, detail)
+}
+
+pub(super) fn missing_directory(directory: &Path) -> StoreError {
+    let detail = format!(
+        "the lock directory `{}` does not exist; check the path (the first lock creates the directory)",
+        directory.display()
+    );
+    StoreError::new(StoreErrorKind::Unreachable, detail)
+}
+
+pub(super) fn damaged_shard(path: &Path) -> StoreError {
+    damaged(
+        path,
+        "so distlock cannot tell who holds its keys; to reset it, wait for your longest TTL and then delete \
+         the file",
+    )
+}
+
+pub(super) fn damaged_record(path: &Path) -> StoreError {
+    damaged(
+        path,
+        "so distlock cannot tell whether its work has completed; delete the file to let the work run again",
+    )
+}
+
+pub(super) fn damaged_version(path: &Path) -> StoreError {
+    damaged(
+        path,
+        "so the format of the lock directory is unknown; delete the file, and distlock creates it again",
+    )
+}
+
+fn damaged(path: &Path, consequence: &str) -> StoreError {
+    let detail = format!("the file `{}` is damaged, {consequence}", path.display());
+    StoreError::new(StoreErrorKind::Nonsense, detail).unsent()
+}
+
+pub(super) fn newer_format(path: &Path, version: u64) -> StoreError {
+    let detail = format!(
+        "the file `{}` has format version {version}, which a newer distlock wrote; upgrade distlock in this \
+         program",
+        path.display()
+    );
+    StoreError::new(StoreErrorKind::Unfit, detail)
+}
+
+pub(super) fn locked(path: &Path, timeout: Duration) -> StoreError {
+    let detail = format!(
+        "the file `{}` has been locked for {timeout:?}, probably by a process that was stopped in the middle of \
+         an operation; find that process with `lsof`, and resume or kill it",
+        path.display()
+    );
+    StoreError::new(StoreErrorKind::TimedOut, detail).unsent()
+}
+
+pub(super) fn stalled(directory: &Path) -> StoreError {
+    let detail = format!(
+        "the file system of `{}` did not respond within the timeout; check the disk, or increase \
+         response_timeout",
+        directory.display()
+    );
+    StoreError::new(StoreErrorKind::TimedOut, detail)
+}
+
+pub(super) fn no_thread(error: io::Error) -> StoreError {
+    StoreError::new(StoreErrorKind::Unreachable, "failed to start the background thread").with_source(error)
+}

@@ -1,0 +1,365 @@
+//! The store for the processes of one machine, which keeps the state of the shared [rules](super::rules) in files.
+//!
+//! An operation locks its key's shard, reads it, applies the rules, writes it and unlocks it. The file lock only
+//! lasts for that operation. A lease is a row in the shard, and expires by the wall clock.
+//!
+//! The modules, from the top down:
+//! - [`client`] sends operations to the [`worker`] thread, which also polls for each waiter's [`watch`].
+//! - [`diagnose`] checks the directory, and [`mounts`] finds its file system.
+//! - [`state`] is a shard in memory, and [`shard`] is its file.
+//! - [`records`] has the completion records, and [`reservations`] protects fencing tokens from a power failure.
+//! - [`directory`] has the layout, and creates files.
+//! - [`format`](mod@format) has the files' bytes, with their [`owner`] tokens and the times of the [`clock`].
+//! - [`url`], [`errors`] and [`platform`] are self-contained.
+
+use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
+
+use super::{
+    Acquired, Capabilities, Diagnosis, DiagnosisFuture, Done, Enqueue, Hint, HintFuture, HolderPages,
+    ServerDiagnosis, Store, StoreFuture,
+    factory::{Opened, StoreFactory},
+    overrides::{Accepts, Overrides},
+    rules::{DoneRecord, Request, Transaction},
+    settings::{SchemaMode, Settings},
+    url::split_scheme,
+};
+use crate::{
+    telemetry::events,
+    types::{
+        error::{LockError, StoreError},
+        holder::{Holder, HolderId},
+        key::Key,
+        limits::MAX_BUILT_IN_PERMITS,
+        token::OwnerToken,
+    },
+};
+
+mod client;
+mod clock;
+mod diagnose;
+mod directory;
+mod errors;
+mod format;
+mod mounts;
+mod owner;
+mod platform;
+mod records;
+mod reservations;
+mod shard;
+mod state;
+mod url;
+mod watch;
+mod worker;
+
+use client::Client;
+use diagnose::Scope;
+use directory::{Directory, shard_of};
+use owner::StoredOwner;
+use shard::Access;
+use state::State;
+
+/// A store that keeps locks in a directory, for the processes of one machine. It needs no server.
+///
+/// Every kind of lock works, and waiters are served in the order of their arrival. The locks only exclude processes
+/// that use the same directory, which must be on a local file system. `distlock::guide::file` lists the limits.
+///
+/// # Examples
+/// [`LockManager::connect`](crate::LockManager::connect) creates this store for a `file://` URL. Open it yourself if
+/// you want to wrap it in a custom store:
+/// ```
+/// # use distlock_core::{FileStore, LockManager};
+/// let locks = LockManager::builder().store(FileStore::open("file:///var/lib/shop/locks")?).build()?;
+/// # Ok::<(), distlock_core::LockError>(())
+/// ```
+#[doc(alias("flock", "lock file", "file system", "local"))]
+pub struct FileStore(Arc<Client>);
+
+/// Parses the part of a URL after `file:`, and merges its settings into `builder`.
+pub(super) fn parse_url(rest: &str, builder: &mut Overrides) -> Result<StoreFactory, String> {
+    let root = url::parse(rest, builder)?;
+    // A program can keep its credentials when it switches to this store for development.
+    let accepts = Accepts { login: true, ..Accepts::default() };
+    Ok(StoreFactory::new(accepts, move |settings: Settings| -> Result<Opened, LockError> {
+        let store = FileStore::new(root, &settings)?;
+        let probe = Box::pin(probe(Arc::clone(&store.0), settings.schema_mode == SchemaMode::Observe));
+        Ok((Box::new(store), Some(probe)))
+    }))
+}
+
+/// Checks that locks can be taken, and logs what they cover.
+async fn probe(client: Arc<Client>, is_observer: bool) -> Result<(), StoreError> {
+    let check = move |directory: &Directory| {
+        directory.prepare()?;
+        if !is_observer {
+            directory.stage(b"probe")?.check_locking()?;
+        }
+        Ok(Scope::of(&directory.root))
+    };
+    let Scope { path, file_system, risks } = client.run_unlocked(check).await?;
+    let path = path.display().to_string();
+    events::lock_directory(&path, file_system.as_deref());
+    for risk in risks {
+        events::unsafe_lock_directory(&path, &risk.finding);
+    }
+    Ok(())
+}
+
+impl FileStore {
+    /// Creates a store for the directory at `url`. The store creates the directory on first use, but not its parent.
+    ///
+    /// The URL's `response_timeout` applies as in [`LockManager::connect`](crate::LockManager::connect).
+    /// `namespace`, `ttl` and `owner` belong to the manager, so they are logged as a warning: set them on its builder.
+    ///
+    /// # Errors
+    /// Returns [`LockError::Config`] if the URL is invalid.
+    pub fn open(url: &str) -> Result<Self, LockError> {
+        let (scheme, rest) = split_scheme(url).map_err(LockError::config)?;
+        if !scheme.eq_ignore_ascii_case("file") {
+            return Err(LockError::config("the URL of a lock directory must start with `file://`"));
+        }
+        let mut overrides = Overrides::default();
+        let root = url::parse(rest, &mut overrides).map_err(LockError::config)?;
+        Self::new(root, &overrides.without_manager().map_err(LockError::config)?)
+    }
+
+    fn new(root: PathBuf, settings: &Settings) -> Result<Self, LockError> {
+        settings.check()?;
+        let directory = Directory::new(root, settings.schema_mode == SchemaMode::Observe);
+        Ok(Self(Arc::new(Client::new(directory, settings.response_timeout))))
+    }
+
+    /// Returns a future that runs `operation` while the key's shard is locked.
+    fn execute<T: Send + 'static>(
+        &self,
+        key: &Key,
+        access: Access,
+        operation: impl FnOnce(&mut State, &Key) -> Result<T, StoreError> + Send + 'static,
+    ) -> StoreFuture<T> {
+        let (client, key) = (Arc::clone(&self.0), key.clone());
+        Box::pin(async move { client.run(shard_of(&key), access, move |state| operation(state, &key)).await })
+    }
+
+    fn acquire_with(
+        &self,
+        key: &Key,
+        acquire: impl FnOnce(&mut Transaction<StoredOwner>) -> Acquired + Send + 'static,
+    ) -> StoreFuture<Acquired> {
+        self.execute(key, Access::Write, |state, key| {
+            let acquired = state.with_key(key, acquire)?;
+            if matches!(acquired, Acquired::Granted { .. }) {
+                state.key(key)?.granted_at = state.now;
+            }
+            Ok(acquired)
+        })
+    }
+
+    /// Returns a future that awaits `change`, and syncs the key's completion record if the change returns true.
+    fn then_sync(&self, key: &Key, change: StoreFuture<bool>) -> StoreFuture<bool> {
+        let (client, key) = (Arc::clone(&self.0), key.clone());
+        Box::pin(async move {
+            let has_changed = change.await?;
+            if has_changed {
+                client.run_unlocked(move |directory| records::sync(directory, &key)).await?;
+            }
+            Ok(has_changed)
+        })
+    }
+
+    /// Lists one shard per page.
+    fn pages(&self, namespace: &str, prefix: &str, has_records: bool) -> HolderPages {
+        let (client, filter) = (Arc::clone(&self.0), Arc::new((namespace.to_owned(), prefix.to_owned())));
+        HolderPages::new(Some(0), move |next: Option<u8>| {
+            let (client, filter, record_filter) =
+                (Arc::clone(&client), Arc::clone(&filter), Arc::clone(&filter));
+            Box::pin(async move {
+                let Some(shard) = next else { return Ok(None) };
+                let mut page = client
+                    .run(shard, Access::Read, move |state| list_leases(state, &filter.0, &filter.1))
+                    .await?;
+                if has_records {
+                    let list = move |directory: &Directory| {
+                        records::list(directory, shard, &record_filter.0, &record_filter.1)
+                    };
+                    let mut found = client.run_unlocked(list).await?;
+                    found.retain(|done| {
+                        !page.iter().any(|held| held.permit == 0 && held.key == done.holder.key)
+                    });
+                    page.extend(found.into_iter().map(|done| done.holder));
+                }
+                Ok(Some((page, shard.checked_add(1))))
+            })
+        })
+    }
+}
+
+fn list_leases(state: &mut State, namespace: &str, prefix: &str) -> Result<Vec<Holder>, StoreError> {
+    let mut holders = Vec::new();
+    for key in state.keys(namespace).iter().filter(|key| key.name().starts_with(prefix)) {
+        holders.extend(state.with_key(key, |txn| with_longest_wait(txn, txn.holders()))?);
+    }
+    Ok(holders)
+}
+
+/// Adds the first waiter's waiting time to the holder of permit 0.
+fn with_longest_wait(txn: &Transaction<StoredOwner>, mut holders: Vec<Holder>) -> Vec<Holder> {
+    if let Some(holder) = holders.first_mut().filter(|holder| holder.permit == 0) {
+        let first = txn.entry.queue.first();
+        holder.longest_wait =
+            first.map(|waiter| txn.now.saturating_duration_since(waiter.request.waiting_since));
+    }
+    holders
+}
+
+impl Store for FileStore {
+    fn capabilities(&self) -> Capabilities {
+        Capabilities {
+            permits: true,
+            max_permits: MAX_BUILT_IN_PERMITS,
+            shared: true,
+            any_runtime: true,
+            reuse_owner: true,
+            ..Capabilities::default()
+        }
+    }
+
+    fn acquire(&self, key: &Key, owner: &OwnerToken, ttl: Duration, fenced: bool) -> StoreFuture<Acquired> {
+        let owner = owner.into();
+        self.acquire_with(key, move |txn| txn.acquire(owner, ttl, fenced, None))
+    }
+
+    fn acquire_or_enqueue(
+        &self,
+        key: &Key,
+        owner: &OwnerToken,
+        ttl: Duration,
+        fenced: bool,
+        enqueue: Enqueue,
+    ) -> StoreFuture<Acquired> {
+        let (owner, waiting_since) = (owner.into(), clock::from_callers(enqueue.waiting_since));
+        self.acquire_with(key, move |txn| {
+            let acquired = txn.acquire_or_enqueue(Request { owner, ttl, fenced, waiting_since });
+            // A watch only reads, so the request itself makes these two changes.
+            txn.entry.queue.acknowledge(&owner);
+            txn.entry.queue.take_must_retry(&owner);
+            acquired
+        })
+    }
+
+    fn is_queued(&self, owner: &OwnerToken) -> bool {
+        self.0.is_queued(&owner.into())
+    }
+
+    fn hint(&self, key: &Key, owner: &OwnerToken) -> HintFuture {
+        let (client, key, owner) = (Arc::clone(&self.0), key.clone(), owner.into());
+        Box::pin(async move {
+            client.watch(key, owner).await;
+            Hint::MayBeFree
+        })
+    }
+
+    fn renew(&self, key: &Key, owner: &OwnerToken, ttl: Duration) -> StoreFuture<bool> {
+        let owner = owner.into();
+        self.execute(key, Access::Write, move |state, key| state.with_key(key, |txn| txn.renew(owner, ttl)))
+    }
+
+    fn release(&self, key: &Key, owner: &OwnerToken) -> StoreFuture<bool> {
+        let owner = owner.into();
+        self.execute(key, Access::Write, move |state, key| state.with_key(key, |txn| txn.release(owner)))
+    }
+
+    fn mark_done(
+        &self,
+        key: &Key,
+        owner: &OwnerToken,
+        ttl: Duration,
+        lasts: Duration,
+        result: &str,
+    ) -> StoreFuture<bool> {
+        let (store, record_key, owner) = (Self(Arc::clone(&self.0)), key.clone(), owner.into());
+        let record = DoneRecord { by: owner, until: clock::now() + lasts, result: result.to_owned() };
+        let publish = async move {
+            let key = record_key.clone();
+            let prepare =
+                move |directory: &Directory| records::Prepared::new(directory, &record_key, &record);
+            let prepared = store.0.run_unlocked(prepare).await?;
+            let publish = store.execute(&key, Access::Write, move |state, key| {
+                if !state.with_key(key, |txn| txn.renew_for_completion(owner, ttl))? {
+                    return Ok(false);
+                }
+                prepared.publish().map(|()| true)
+            });
+            publish.await
+        };
+        self.then_sync(key, Box::pin(publish))
+    }
+
+    fn done(&self, key: &Key) -> StoreFuture<Option<Done>> {
+        self.execute(key, Access::Read, |state, key| records::get(state.directory, key))
+    }
+
+    fn forget(&self, key: &Key, record: HolderId) -> StoreFuture<bool> {
+        let forget =
+            self.execute(key, Access::Write, move |state, key| records::forget(state.directory, key, record));
+        self.then_sync(key, forget)
+    }
+
+    fn inspect(&self, key: &Key) -> StoreFuture<Option<Holder>> {
+        self.execute(key, Access::Read, |state, key| {
+            let held = state
+                .with_key(key, |txn| with_longest_wait(txn, Vec::from_iter(txn.holder(key.permit()))))?;
+            if held.is_empty() && key.permit() == 0 {
+                return Ok(records::get(state.directory, key)?.map(|done| done.holder));
+            }
+            Ok(held.into_iter().next())
+        })
+    }
+
+    fn inspect_all(&self, key: &Key) -> StoreFuture<Vec<Holder>> {
+        self.execute(key, Access::Read, |state, key| {
+            let mut holders = state.with_key(key, |txn| with_longest_wait(txn, txn.holders()))?;
+            if holders.first().is_none_or(|holder| holder.permit > 0)
+                && let Some(done) = records::get(state.directory, key)?
+            {
+                holders.insert(0, done.holder);
+            }
+            Ok(holders)
+        })
+    }
+
+    fn list(&self, namespace: &str, prefix: &str) -> HolderPages {
+        self.pages(namespace, prefix, true)
+    }
+
+    fn list_held(&self, namespace: &str, prefix: &str) -> HolderPages {
+        self.pages(namespace, prefix, false)
+    }
+
+    fn break_lock(&self, key: &Key, holder: HolderId) -> StoreFuture<bool> {
+        let end_lease = self.execute(key, Access::Write, move |state, key| {
+            state.with_key(key, |txn| txn.entry.free_holder(holder, key.permit()).is_some())
+        });
+        let forget = self.forget(key, holder);
+        Box::pin(async move { Ok(end_lease.await? || forget.await?) })
+    }
+
+    fn diagnose(&self) -> DiagnosisFuture {
+        let client = Arc::clone(&self.0);
+        Box::pin(async move {
+            let (name, timeout) = (client.directory.root.display().to_string(), client.response_timeout);
+            let server = match client
+                .run_unlocked(move |directory| Ok(diagnose::diagnose(directory, timeout)))
+                .await
+            {
+                Ok(checks) => ServerDiagnosis { checks, ..ServerDiagnosis::new(name) },
+                Err(error) => ServerDiagnosis::failed(&name, &error),
+            };
+            Diagnosis::new(vec![server])
+        })
+    }
+}
+
+impl fmt::Debug for FileStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("FileStore").field(&self.0.directory.root).finish()
+    }
+}

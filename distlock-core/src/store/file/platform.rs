@@ -1,0 +1,111 @@
+//! What differs between operating systems: permissions, syncing a directory, and identifying the boot.
+
+use std::{
+    fs,
+    sync::LazyLock,
+    time::{Duration, SystemTime},
+};
+
+use uuid::Uuid;
+
+#[cfg(not(unix))]
+pub(super) use other::{
+    copy_access, create_private_directory, describe_owner, is_world_writable, sync_directory,
+};
+#[cfg(unix)]
+pub(super) use unix::{
+    copy_access, create_private_directory, describe_owner, is_world_writable, sync_directory,
+};
+
+/// Returns the random ID that Linux generates at each boot, or the nil UUID on other systems.
+pub(super) fn boot_id() -> Uuid {
+    static ID: LazyLock<Uuid> = LazyLock::new(|| {
+        let text = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+        Uuid::try_parse(text.trim()).unwrap_or_default()
+    });
+    *ID
+}
+
+/// Returns when the machine booted, if the system reports it.
+pub(super) fn boot_time() -> Option<SystemTime> {
+    SystemTime::now().checked_sub(uptime()?)
+}
+
+#[cfg(any(target_os = "linux", target_os = "android"))]
+fn uptime() -> Option<Duration> {
+    // Not `/proc/uptime`, which some containers replace with their own age.
+    rustix::time::clock_gettime(rustix::time::ClockId::Boottime).try_into().ok()
+}
+
+#[cfg(not(any(target_os = "linux", target_os = "android")))]
+fn uptime() -> Option<Duration> {
+    None
+}
+
+#[cfg(unix)]
+mod unix {
+    use std::{
+        fs::{self, File},
+        io,
+        os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, fchown},
+        path::Path,
+    };
+
+    pub(in crate::store::file) fn create_private_directory(path: &Path) -> io::Result<()> {
+        fs::DirBuilder::new().mode(0o700).create(path)
+    }
+
+    /// Gives a new file or directory the permissions and the owner of the lock directory, whatever the umask is.
+    pub(in crate::store::file) fn copy_access(root: &Path, path: &Path) -> io::Result<()> {
+        let (root, file) = (fs::metadata(root)?, File::open(path)?);
+        // Only root may change the owner. Without this, one `sudo distlock run` would lock the owner out.
+        let _ = fchown(&file, Some(root.uid()), Some(root.gid()))
+            .or_else(|_| fchown(&file, None, Some(root.gid())));
+        // Leave out the sticky bit, which would keep users from replacing each other's records.
+        let mask = if file.metadata()?.is_dir() { 0o2777 } else { 0o666 };
+        file.set_permissions(fs::Permissions::from_mode(root.mode() & mask))
+    }
+
+    /// Describes who owns an existing file, as the start of a sentence.
+    pub(in crate::store::file) fn describe_owner(path: &Path) -> Option<String> {
+        let metadata = fs::metadata(path).ok()?;
+        let (user, group, mode) = (metadata.uid(), metadata.gid(), metadata.mode() & 0o7777);
+        Some(format!("`{}` belongs to user {user} and group {group} with mode {mode:o}, so ", path.display()))
+    }
+
+    pub(in crate::store::file) fn is_world_writable(path: &Path) -> bool {
+        fs::metadata(path).is_ok_and(|metadata| metadata.mode() & 0o002 != 0)
+    }
+
+    /// Makes the creation, renaming and deletion of the directory's files survive a power failure.
+    pub(in crate::store::file) fn sync_directory(path: &Path) -> io::Result<()> {
+        File::open(path)?.sync_all()
+    }
+}
+
+/// On Windows, new files inherit the directory's access control list, and std cannot sync a directory.
+#[cfg(not(unix))]
+#[allow(clippy::unnecessary_wraps, reason = "the signatures are those of Unix")]
+mod other {
+    use std::{fs, io, path::Path};
+
+    pub(in crate::store::file) fn create_private_directory(path: &Path) -> io::Result<()> {
+        fs::create_dir(path)
+    }
+
+    pub(in crate::store::file) fn copy_access(_root: &Path, _path: &Path) -> io::Result<()> {
+        Ok(())
+    }
+
+    pub(in crate::store::file) fn describe_owner(_path: &Path) -> Option<String> {
+        None
+    }
+
+    pub(in crate::store::file) fn is_world_writable(_path: &Path) -> bool {
+        false
+    }
+
+    pub(in crate::store::file) fn sync_directory(_path: &Path) -> io::Result<()> {
+        Ok(())
+    }
+}

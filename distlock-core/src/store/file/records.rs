@@ -1,0 +1,128 @@
+//! Completion records, with one file per key.
+//!
+//! They are not in the shards, so they do not slow locks down, and syncing one blocks nobody. A record only changes
+//! while its key's shard is locked, and always as a whole, so reading one needs no lock.
+
+use std::{
+    fs,
+    io::ErrorKind,
+    path::{Path, PathBuf},
+};
+
+use super::{
+    clock,
+    directory::{self, Directory, Staged, shard_of},
+    errors,
+    format::{self, Invalid},
+    owner::StoredOwner,
+};
+use crate::{
+    store::{Done, rules::DoneRecord},
+    types::{error::StoreError, holder::HolderId, key::Key},
+};
+
+/// How many records each new record checks for expiry. In the long run, about one record in this many is expired.
+const SWEEP_SAMPLE: usize = 8;
+
+/// A synced record that is not visible yet.
+pub(super) struct Prepared {
+    staged: Staged,
+    name: PathBuf,
+    /// Expired records of the same shard.
+    expired: Vec<PathBuf>,
+}
+
+impl Prepared {
+    /// Does the slow part of storing a record, which needs no lock.
+    pub(super) fn new(
+        directory: &Directory,
+        key: &Key,
+        record: &DoneRecord<StoredOwner>,
+    ) -> Result<Self, StoreError> {
+        directory.prepare()?;
+        let folder = directory.records(shard_of(key));
+        if directory.create_subdirectory(&folder)? {
+            folder.parent().map_or(Ok(()), directory::sync)?;
+        }
+        let staged = directory.stage(&format::encode_record(key.as_str(), record))?;
+        staged.sync()?;
+        let mut expired = fastrand::choose_multiple(files_in(&folder)?, SWEEP_SAMPLE);
+        expired.retain(|path| is_expired(path));
+        Ok(Self { staged, name: directory.record(key), expired })
+    }
+
+    /// Makes the record visible. The caller must have locked the shard, and must [`sync`] afterwards.
+    pub(super) fn publish(self) -> Result<(), StoreError> {
+        // Check again, because a record may have been replaced before the shard was locked.
+        for path in self.expired.iter().filter(|path| is_expired(path)) {
+            let _ = fs::remove_file(path);
+        }
+        self.staged.replace(&self.name)
+    }
+}
+
+/// Makes the latest change to the key's record survive a power failure.
+pub(super) fn sync(directory: &Directory, key: &Key) -> Result<(), StoreError> {
+    directory::sync(&directory.records(shard_of(key))).map_err(StoreError::after_unknown_outcome)
+}
+
+pub(super) fn get(directory: &Directory, key: &Key) -> Result<Option<Done>, StoreError> {
+    let (record, now) = (read(&directory.record(key))?, clock::now());
+    let record = record.filter(|(stored_key, record)| stored_key == key.as_str() && record.until > now);
+    Ok(record.map(|(_, record)| record.to_done(key, now)))
+}
+
+/// Deletes the key's record if it has this id, and returns whether it did. The caller must have locked the shard.
+pub(super) fn forget(directory: &Directory, key: &Key, id: HolderId) -> Result<bool, StoreError> {
+    if get(directory, key)?.and_then(|done| done.holder.id()) != Some(id) {
+        return Ok(false);
+    }
+    let path = directory.record(key);
+    fs::remove_file(&path).map(|()| true).map_err(|error| errors::io("delete", &path, error))
+}
+
+/// Returns the records of a shard's keys that are in `namespace` and start with `prefix`, without their results.
+pub(super) fn list(
+    directory: &Directory,
+    shard: u8,
+    namespace: &str,
+    prefix: &str,
+) -> Result<Vec<Done>, StoreError> {
+    let (mut found, now) = (Vec::new(), clock::now());
+    for path in files_in(&directory.records(shard))? {
+        if let Some((key, record)) = read(&path)?
+            && let Some(key) = Key::from_store_key(namespace, &key)
+            && key.name().starts_with(prefix)
+            && record.until > now
+        {
+            found.push(DoneRecord { result: String::new(), ..record }.to_done(&key, now));
+        }
+    }
+    Ok(found)
+}
+
+/// Returns the files whose names are SHA-1 hashes, and so skips those that an editor or a file manager has left.
+fn files_in(folder: &Path) -> Result<Vec<PathBuf>, StoreError> {
+    match fs::read_dir(folder).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
+        Ok(files) => {
+            Ok(files.iter().filter(|file| file.file_name().len() == 40).map(fs::DirEntry::path).collect())
+        }
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+        Err(error) => Err(errors::io("list", folder, error)),
+    }
+}
+
+fn is_expired(path: &Path) -> bool {
+    matches!(read(path), Ok(Some((_, record))) if record.until <= clock::now())
+}
+
+/// Returns a file's full key and its record, which may have expired.
+fn read(path: &Path) -> Result<Option<(String, DoneRecord<StoredOwner>)>, StoreError> {
+    match fs::read(path).map(|file| format::decode_record(&file)) {
+        Ok(Ok(record)) => Ok(Some(record)),
+        Ok(Err(Invalid::Damaged)) => Err(errors::damaged_record(path)),
+        Ok(Err(Invalid::Newer(version))) => Err(errors::newer_format(path, version)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(errors::io("read", path, error)),
+    }
+}

@@ -1,0 +1,63 @@
+//! Large semaphores, and the disk space that many holders and records leave behind.
+
+use std::{
+    fs,
+    time::{Duration, UNIX_EPOCH},
+};
+
+use distlock::{Acquired, MAX_BUILT_IN_PERMITS, OwnerToken, Store};
+use futures_util::future::try_join_all;
+use test_support::{TempDir, eventually};
+use tokio::task::unconstrained;
+
+use super::{LONG, RECORD_OF_K, TIMEOUT, connect, format::install, key, open};
+
+#[tokio::test]
+async fn a_semaphore_has_10_000_permits() {
+    let directory = TempDir::new();
+    let (store, key) = (open(&directory), key("k").with_permits(MAX_BUILT_IN_PERMITS));
+    let owners: Vec<_> = (0..MAX_BUILT_IN_PERMITS).map(|_| OwnerToken::random()).collect();
+    let acquires = owners.iter().map(|owner| store.acquire(&key, owner, LONG, false));
+    let granted = unconstrained(try_join_all(acquires)).await.unwrap();
+    assert!(granted.into_iter().eq((0..MAX_BUILT_IN_PERMITS).map(Acquired::granted_permit)));
+
+    let request = connect(&directory).await.lock("k").permits(MAX_BUILT_IN_PERMITS);
+    assert!(request.try_acquire().await.unwrap().is_none());
+    let releases = owners.iter().map(|owner| store.release(&key, owner));
+    assert!(unconstrained(try_join_all(releases)).await.unwrap().into_iter().all(|was_held| was_held));
+    assert_eq!(store.inspect_all(&key).await.unwrap(), []);
+}
+
+#[tokio::test]
+async fn new_records_remove_expired_ones_and_spare_the_others() {
+    let directory = TempDir::new();
+    let (store, owner) = (open(&directory), OwnerToken::random());
+    let record = async |lasts| {
+        assert!(store.mark_done(&key("k"), &owner, LONG, lasts, "").await.unwrap());
+        fs::read(directory.locks().join(RECORD_OF_K)).unwrap()
+    };
+    store.acquire(&key("k"), &owner, LONG, false).await.unwrap();
+    let (expired, live) = (record(Duration::ZERO).await, record(LONG).await);
+    let copy = |number: usize, contents| {
+        install(&directory, &format!("{}/{number:040x}", &RECORD_OF_K[..10]), contents)
+    };
+    let (live, expired) = (copy(0, &live), Vec::from_iter((1..20).map(|number| copy(number, &expired))));
+    eventually(TIMEOUT, async || {
+        record(LONG).await;
+        !expired.iter().any(|path| path.exists())
+    })
+    .await;
+    assert!(live.exists());
+}
+
+#[tokio::test]
+async fn connect_removes_only_the_old_temporary_files_of_killed_processes() {
+    let directory = TempDir::new();
+    let files = ["staging/old.distlock", "staging/notes.txt", "staging/new.distlock"]
+        .map(|name| install(&directory, name, b""));
+    for old in &files[..2] {
+        fs::File::open(old).unwrap().set_modified(UNIX_EPOCH).unwrap();
+    }
+    connect(&directory).await;
+    assert_eq!(files.map(|file| file.exists()), [false, true, true]);
+}

@@ -1,0 +1,115 @@
+//! The files' bytes must not change, because processes of different versions share a directory.
+//!
+//! The fixtures were written by a separate implementation of the description in `docs/design.md`.
+
+use std::{
+    fs,
+    path::PathBuf,
+    time::{Duration, UNIX_EPOCH},
+};
+
+use distlock::{Enqueue, HolderKind, LockError, OwnerToken, Store};
+use test_support::TempDir;
+use tokio::time::Instant;
+
+use super::{LONG, RECORD_OF_K, SHARD_OF_K, builder, connect, key, open};
+
+pub(crate) const EMPTY_SHARD: &str = "\
+    646973746c6f636b0100000000000000f838e615d12f44a9000000000000000000000000000000000000000000000000\
+    48000000000000000000000000000000c810396c7db016d0";
+
+/// The key `lock:k`, written during another boot. Until the year 2100, the reader `web-1` holds permit 0, `web-2`
+/// holds permit 1, and a writer with two permits and a reader are waiting. The fencing counter is [`YEAR_2100`].
+pub(super) const SHARD: &str = "\
+    646973746c6f636b0100000000000000ee5dd819a7d55d950100000000000000020000000000000000c003dd26930e00\
+    4800000000000000b80100000000000037ce08fb6ccf359f06000000000000006c6f636b3a6b00c003dd26930e009a01\
+    000000000000004020464847060002000000000000002a0000000000000030313962373664612d613830302d38303030\
+    2d383030302d303030303030303030303031207765622d31000000000000000000c003dd26930e000000000000000000\
+    2a0000000000000030313962373664612d613830302d383030302d383030302d30303030303030303030303120776562\
+    2d312a0000000000000030313962373664612d613830302d383030302d383030302d3030303030303030303030322077\
+    65622d32010000000000000000c003dd26930e0000c003dd26930e00000000000000000002000000000000002a000000\
+    0000000030313962373664612d613830302d383030302d383030302d303030303030303030303033207765622d330200\
+    00000000000000c003dd26930e00004020464847060080c3c9010000000001000000000000002a000000000000003031\
+    3962373664612d613830302d383030302d383030302d303030303030303030303034207765622d340000000000000000\
+    00c003dd26930e00014020464847060080c3c901000000000000000000000000";
+
+/// The completion record of `lock:k` by `web-5`, which lasts until the year 2100.
+const RECORD: &str = "\
+    646973746c6f636b010000000000000065db4e88c2afb9cc06000000000000006c6f636b3a6b2a000000000000003031\
+    3962373664612d613830302d383030302d383030302d303030303030303030303035207765622d3500c003dd26930e00\
+    05000000000000007265c3a775";
+
+/// In microseconds since 1970.
+pub(super) const YEAR_2100: u64 = 4_102_444_800_000_000;
+
+pub(crate) fn bytes(hex: &str) -> Vec<u8> {
+    (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect()
+}
+
+/// Writes a file into the lock directory, and returns its path.
+pub(super) fn install(directory: &TempDir, name: &str, contents: &[u8]) -> PathBuf {
+    let path = directory.locks().join(name);
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    fs::write(&path, contents).unwrap();
+    path
+}
+
+/// Returns the body that a shard's header points to.
+fn body_of(shard: &[u8]) -> &[u8] {
+    let number =
+        |at: usize| usize::try_from(u64::from_le_bytes(shard[at..at + 8].try_into().unwrap())).unwrap();
+    &shard[number(48)..][..number(56)]
+}
+
+#[tokio::test]
+async fn a_shard_of_version_1_is_read_and_written_with_the_same_bytes() {
+    let directory = TempDir::new();
+    let path = install(&directory, SHARD_OF_K, &bytes(SHARD));
+    let store = open(&directory);
+    let holders = store.inspect_all(&key("k")).await.unwrap();
+    let [readers, writer] = &holders[..] else { panic!("{holders:?}") };
+    assert_eq!((readers.kind, readers.readers), (HolderKind::Shared, Some(1)));
+    assert_eq!((readers.waiters, readers.permits), (Some(2), Some(2)));
+    assert_eq!((writer.permit, writer.label.as_deref()), (1, Some("web-2")));
+    assert_eq!(writer.since, Some(UNIX_EPOCH + Duration::from_secs(1_767_225_600)));
+
+    // Joining and leaving the queue rewrites the key twice.
+    let owner = OwnerToken::random();
+    store.acquire_or_enqueue(&key("k"), &owner, LONG, false, Enqueue::new(Instant::now())).await.unwrap();
+    assert_ne!(body_of(&fs::read(&path).unwrap()), body_of(&bytes(SHARD)));
+    assert!(store.release(&key("k"), &owner).await.unwrap());
+    assert_eq!(body_of(&fs::read(&path).unwrap()), body_of(&bytes(SHARD)));
+    assert_eq!(fs::read_to_string(directory.locks().join("distlock-version")).unwrap(), "1\n");
+}
+
+#[tokio::test]
+async fn a_record_of_version_1_is_read() {
+    let directory = TempDir::new();
+    install(&directory, RECORD_OF_K, &bytes(RECORD));
+    let done = open(&directory).done(&key("k")).await.unwrap().unwrap();
+    assert_eq!((done.holder.label.as_deref(), &*done.result), (Some("web-5"), "re\u{e7}u"));
+    assert!(done.holder.remaining > Some(LONG));
+}
+
+fn assert_newer(error: &LockError) {
+    let is_explained = error.to_string().contains("format version 2, which a newer distlock wrote; upgrade");
+    assert!(matches!(error, LockError::Config { .. }) && is_explained, "{error:?}");
+}
+
+#[tokio::test]
+async fn a_newer_version_is_rejected_and_left_alone() {
+    for (name, fixture) in [(SHARD_OF_K, SHARD), (RECORD_OF_K, RECORD)] {
+        let (directory, mut newer) = (TempDir::new(), bytes(fixture));
+        newer[8] = 2;
+        let path = install(&directory, name, &newer);
+        // Not even a reboot makes the file ours.
+        fs::File::open(&path).unwrap().set_modified(UNIX_EPOCH).unwrap();
+        assert_newer(&connect(&directory).await.lock("k").once(LONG).acquire().await.unwrap_err());
+        assert_eq!(fs::read(path).unwrap(), newer);
+    }
+    let directory = TempDir::new();
+    install(&directory, "distlock-version", b"2\n");
+    assert_newer(&builder(&directory).connect().await.unwrap_err());
+    assert_newer(&builder(&directory).build().unwrap().lock("k").acquire().await.unwrap_err());
+    assert_eq!(fs::read_dir(directory.locks()).unwrap().count(), 1);
+}

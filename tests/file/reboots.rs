@@ -1,0 +1,91 @@
+//! What a power failure leaves behind. The tests write such files, and give them the times of an earlier boot.
+
+use std::{
+    fs::{self, File},
+    os::unix::fs::symlink,
+    path::Path,
+    time::{SystemTime, UNIX_EPOCH},
+};
+
+use test_support::TempDir;
+
+use super::{
+    LONG, SHARD_OF_K, connect,
+    format::{SHARD, YEAR_2100, bytes, install},
+};
+
+fn set_modified(path: &Path, time: SystemTime) {
+    File::open(path).unwrap().set_modified(time).unwrap();
+}
+
+/// Locks `k` with a new manager, and returns the fencing token.
+async fn next_token(directory: &TempDir) -> u64 {
+    let guard = connect(directory).await.lock("k").fenced().acquire().await.unwrap();
+    let token = guard.fencing_token().unwrap().value();
+    guard.release().await.unwrap();
+    token
+}
+
+#[tokio::test]
+async fn a_stale_or_torn_shard_of_an_earlier_boot_blocks_nothing_and_keeps_its_counter() {
+    let stale = bytes(SHARD);
+    // The second time is that of a machine that has booted with its clock behind.
+    for modified in [UNIX_EPOCH, SystemTime::now() + LONG * 100] {
+        for contents in [&stale[..], &stale[..100]] {
+            let directory = TempDir::new();
+            set_modified(&install(&directory, SHARD_OF_K, contents), modified);
+            assert_eq!(next_token(&directory).await, YEAR_2100 + 1);
+        }
+    }
+}
+
+#[tokio::test]
+async fn fencing_tokens_keep_rising_after_a_power_failure_has_destroyed_the_counter() {
+    // The counter is far ahead of the clock, so the clock cannot replace it.
+    let directory = TempDir::new();
+    set_modified(&install(&directory, SHARD_OF_K, &bytes(SHARD)), UNIX_EPOCH);
+    let mut last = next_token(&directory).await;
+    for contents in [&[0; 500][..], &[], b"garbage"] {
+        set_modified(&install(&directory, SHARD_OF_K, contents), UNIX_EPOCH);
+        let names = fs::read_dir(directory.locks()).unwrap().map(|file| file.unwrap().file_name());
+        let reservations: Vec<_> =
+            names.filter_map(|name| Some(name.to_str()?.strip_prefix("fence-")?.to_owned())).collect();
+        assert!(reservations.len() <= 2, "{reservations:?}");
+        for name in reservations {
+            let of_earlier_boot = format!("fence-{}-{:032x}", name.split('-').next().unwrap(), 7);
+            fs::rename(
+                directory.locks().join(format!("fence-{name}")),
+                directory.locks().join(of_earlier_boot),
+            )
+            .unwrap();
+        }
+        let token = next_token(&directory).await;
+        assert!(token > last, "{token} after {last}");
+        last = token;
+    }
+}
+
+#[tokio::test]
+async fn neither_another_boot_id_nor_an_old_time_alone_ends_a_lease() {
+    // A container with its own boot ID has written this shard.
+    let directory = TempDir::new();
+    install(&directory, SHARD_OF_K, &bytes(SHARD));
+    assert!(connect(&directory).await.lock("k").try_acquire().await.unwrap().is_none());
+
+    let directory = TempDir::new();
+    let locks = connect(&directory).await;
+    let _held = locks.lock("k").acquire().await.unwrap();
+    set_modified(&directory.locks().join(SHARD_OF_K), UNIX_EPOCH);
+    assert!(locks.lock("k").try_acquire().await.unwrap().is_none());
+}
+
+#[tokio::test]
+async fn an_old_file_behind_a_link_is_not_overwritten() {
+    let directory = TempDir::new();
+    let (locks, other) = (connect(&directory).await, directory.path().join("notes"));
+    fs::write(&other, "notes").unwrap();
+    set_modified(&other, UNIX_EPOCH);
+    symlink(&other, directory.locks().join(SHARD_OF_K)).unwrap();
+    locks.lock("k").acquire().await.unwrap_err();
+    assert_eq!(fs::read_to_string(other).unwrap(), "notes");
+}
