@@ -101,6 +101,12 @@ pub enum CheckSubject {
     /// Whether the commands for semaphores with more than 64 permits are allowed. Only checked on Redis. The check
     /// passes either way, and its finding names any missing permission.
     LargeSemaphores,
+    /// Whether this user can use the directory of a `file://` store, and whether other users can interfere.
+    Directory,
+    /// Whether the directory of a `file://` store is on a local file system that other processes can share.
+    FileSystem,
+    /// Whether the lease files of a `file://` store are intact, writable and not blocked by a stopped process.
+    Files,
 }
 
 /// The outcome of a [`Check`], ordered from best to worst.

@@ -1,7 +1,6 @@
 //! The in-memory store. Leases expire by tokio's clock, so tests can pause time.
 //!
-//! - [`entry`] has the state of one key, with its [`leases`] and its [`queue`] of waiters.
-//! - [`hint`] lets a waiter sleep until its turn.
+//! It keeps the state of the shared [rules](super::rules) in a map. [`hint`] lets a waiter sleep until its turn.
 
 use std::{future::pending, sync::Arc, time::Duration};
 
@@ -10,6 +9,7 @@ use tokio::time::Instant;
 use super::{
     Acquired, Capabilities, Done, Enqueue, HintFuture, HolderPages, NextWaiter, Store, StoreFuture,
     cache::SweptMap,
+    rules::{DoneRecord, Entry, Fault, Fences, MIN_TOMBSTONE_TTL, Request, Transaction},
 };
 use crate::{
     types::{
@@ -23,14 +23,9 @@ use crate::{
     util::sync::Mutex,
 };
 
-mod entry;
 mod hint;
-mod leases;
-mod queue;
 pub(super) mod url;
 
-pub(crate) use entry::Fault;
-use entry::{DoneRecord, Entry, Fences, MIN_TOMBSTONE_TTL, Transaction};
 use hint::Listener;
 
 /// A store that keeps leases in this process's memory, for tests, examples and single-process programs.
@@ -71,7 +66,7 @@ pub struct MemoryStore {
 #[derive(Default)]
 struct State {
     /// Empty entries are removed by the next operation on their key, or by a sweep.
-    entries: SweptMap<Key, Entry>,
+    entries: SweptMap<Key, Entry<OwnerToken>>,
     fences: Fences,
     /// The key that each queued owner is waiting for, and when its queue entry expires.
     queued: SweptMap<OwnerToken, (Key, Instant)>,
@@ -130,7 +125,7 @@ impl MemoryStore {
     fn execute<T>(
         &self,
         key: &Key,
-        operation: impl FnOnce(&mut Transaction) -> T + Send + 'static,
+        operation: impl FnOnce(&mut Transaction<OwnerToken>) -> T + Send + 'static,
     ) -> StoreFuture<T> {
         let (store, key) = (self.clone(), key.clone());
         Box::pin(async move {
@@ -142,7 +137,7 @@ impl MemoryStore {
     }
 
     /// Runs `operation` on the key's entry immediately, under the store's mutex.
-    fn with_key<T>(&self, key: &Key, operation: impl FnOnce(&mut Transaction) -> T) -> T {
+    fn with_key<T>(&self, key: &Key, operation: impl FnOnce(&mut Transaction<OwnerToken>) -> T) -> T {
         let State { entries, fences, queued } = &mut *self.state.lock();
         let (entry, now) = (entries.values.remove(key).unwrap_or_default(), Instant::now());
         let mut txn = Transaction { key, entry, fences, queued, now };
@@ -220,10 +215,7 @@ impl Store for MemoryStore {
     }
 
     fn release(&self, key: &Key, &owner: &OwnerToken) -> StoreFuture<bool> {
-        self.execute(key, move |txn| {
-            let was_queued = txn.leave_queue(owner);
-            txn.entry.free(&owner) || was_queued
-        })
+        self.execute(key, move |txn| txn.release(owner))
     }
 
     fn mark_done(
@@ -236,11 +228,9 @@ impl Store for MemoryStore {
     ) -> StoreFuture<bool> {
         let result = result.to_owned();
         self.execute(key, move |txn| {
-            let holds = txn.renew(owner, ttl);
+            let holds = txn.renew_for_completion(owner, ttl);
             if holds {
                 txn.entry.done = Some(DoneRecord { by: owner, until: txn.now + lasts, result });
-                // Waiters with `once` read the completion record after each of their requests.
-                txn.entry.queue.make_all_retry();
             }
             holds
         })
@@ -309,11 +299,8 @@ impl Store for MemoryStore {
         fenced: bool,
         enqueue: Enqueue,
     ) -> StoreFuture<Acquired> {
-        self.execute(key, move |txn| {
-            // Join before acquiring, because this owner may have waited longer than the queued ones.
-            txn.join_queue(NextWaiter::new(owner, ttl, enqueue.waiting_since).fenced(fenced));
-            txn.acquire(owner, ttl, fenced, None)
-        })
+        let request = Request { owner, ttl, fenced, waiting_since: enqueue.waiting_since };
+        self.execute(key, move |txn| txn.acquire_or_enqueue(request))
     }
 
     fn is_queued(&self, owner: &OwnerToken) -> bool {
@@ -332,7 +319,8 @@ impl Store for MemoryStore {
         self.execute(key, move |txn| {
             let was_holder = txn.entry.free(&owner);
             if was_holder {
-                txn.join_queue(next);
+                let NextWaiter { owner, ttl, fenced, waiting_since } = next;
+                txn.join_queue(Request { owner, ttl, fenced, waiting_since });
             } else {
                 // The waiter counted on this release, and now has to send its own request.
                 txn.entry.queue.wake();

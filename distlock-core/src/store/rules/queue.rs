@@ -1,4 +1,4 @@
-//! The wait queue of one key in memory.
+//! The wait queue of one key.
 //!
 //! A free permit is *promised* to the first waiter, and nobody behind that waiter can take it. The lease begins
 //! when the waiter takes the permit, through its hint or its next request. A release does not grant the lease
@@ -12,69 +12,82 @@ use tokio::{
     time::Instant,
 };
 
-use super::leases::FreePermits;
-use crate::{
-    store::NextWaiter,
-    types::{key::Key, token::OwnerToken},
-    util::sys::HashMap,
-};
+use super::{leases::FreePermits, owner::Owner};
+use crate::{types::key::Key, util::sys::HashMap};
 
 /// How long a waiter stays in the queue after its latest request. Redis skips a waiter after the same time.
-pub(super) const ENTRY_TTL: Duration = Duration::from_millis(3600);
+pub(in crate::store) const ENTRY_TTL: Duration = Duration::from_millis(3600);
 
-#[derive(Default)]
-pub(super) struct Queue {
+/// What a waiter asks for.
+#[derive(Clone, Copy)]
+pub(in crate::store) struct Request<O> {
+    pub(in crate::store) owner: O,
+    pub(in crate::store) ttl: Duration,
+    pub(in crate::store) fenced: bool,
+    pub(in crate::store) waiting_since: Instant,
+}
+
+pub(in crate::store) struct Queue<O> {
     /// The waiters, in the order in which they are served.
-    waiters: Vec<Waiter>,
+    waiters: Vec<Waiter<O>>,
     /// The number of pending hints of each owner, whether it is queued or not.
-    listeners: HashMap<OwnerToken, usize>,
+    listeners: HashMap<O, usize>,
     /// Wakes the pending hints. Created by the first of them.
     changed: Option<Arc<Notify>>,
 }
 
-pub(super) struct Waiter {
-    pub(super) request: NextWaiter,
+pub(in crate::store) struct Waiter<O> {
+    pub(in crate::store) request: Request<O>,
     /// How many holders the waiter allows. Callers may disagree on that.
-    pub(super) permits: usize,
-    pub(super) is_reader: bool,
-    expires: Instant,
+    pub(in crate::store) permits: usize,
+    pub(in crate::store) is_reader: bool,
+    pub(in crate::store) expires: Instant,
     /// The caller has learned that it is queued, and has not called `hint` since.
-    is_about_to_listen: bool,
+    pub(in crate::store) is_about_to_listen: bool,
     /// Whether the waiter's hint should complete even though its turn has not come.
-    must_retry: bool,
+    pub(in crate::store) must_retry: bool,
 }
 
-impl Waiter {
+impl<O: Owner> Waiter<O> {
     /// Whether a caller is waiting behind this entry right now. Any other entry keeps its place, but blocks
     /// nobody: its call was cancelled and may never run its cleanup, or a wrapper hides the queue from the caller.
-    fn is_active(&self, listeners: &HashMap<OwnerToken, usize>) -> bool {
+    fn is_active(&self, listeners: &HashMap<O, usize>) -> bool {
         self.is_about_to_listen || listeners.contains_key(&self.request.owner)
     }
 }
 
-impl Queue {
-    pub(super) fn is_empty(&self) -> bool {
+impl<O: Owner> Queue<O> {
+    /// Creates a queue of `waiters`, which are in the order in which they are served.
+    pub(in crate::store) fn of(waiters: Vec<Waiter<O>>) -> Self {
+        Self { waiters, listeners: HashMap::default(), changed: None }
+    }
+
+    pub(in crate::store) fn waiters(&self) -> &[Waiter<O>] {
+        &self.waiters
+    }
+
+    pub(in crate::store) fn is_empty(&self) -> bool {
         self.waiters.is_empty() && self.listeners.is_empty()
     }
 
     /// Returns how many owners are waiting, in the queue or just for a hint.
-    pub(super) fn waiting(&self) -> usize {
-        let is_only_queued = |waiter: &&Waiter| {
+    pub(in crate::store) fn waiting(&self) -> usize {
+        let is_only_queued = |waiter: &&Waiter<O>| {
             waiter.is_about_to_listen && !self.listeners.contains_key(&waiter.request.owner)
         };
         self.listeners.len() + self.waiters.iter().filter(is_only_queued).count()
     }
 
-    pub(super) fn get(&self, owner: &OwnerToken) -> Option<&Waiter> {
+    pub(in crate::store) fn get(&self, owner: &O) -> Option<&Waiter<O>> {
         self.waiters.iter().find(|waiter| waiter.request.owner == *owner)
     }
 
-    fn get_mut(&mut self, owner: &OwnerToken) -> Option<&mut Waiter> {
+    fn get_mut(&mut self, owner: &O) -> Option<&mut Waiter<O>> {
         self.waiters.iter_mut().find(|waiter| waiter.request.owner == *owner)
     }
 
     /// Inserts a waiter behind all that have waited at least as long, or refreshes its existing entry.
-    pub(super) fn join(&mut self, request: NextWaiter, key: &Key, now: Instant) {
+    pub(in crate::store) fn join(&mut self, request: Request<O>, key: &Key, now: Instant) {
         let expires = now + ENTRY_TTL;
         if let Some(waiter) = self.get_mut(&request.owner) {
             waiter.expires = expires;
@@ -96,30 +109,30 @@ impl Queue {
     }
 
     /// Removes the owner's entry. Returns whether there was one.
-    pub(super) fn leave(&mut self, owner: &OwnerToken) -> bool {
+    pub(in crate::store) fn leave(&mut self, owner: &O) -> bool {
         self.waiters.extract_if(.., |waiter| waiter.request.owner == *owner).count() > 0
     }
 
     #[cfg(feature = "testing")]
-    pub(super) fn clear(&mut self) {
+    pub(in crate::store) fn clear(&mut self) {
         self.waiters.clear();
     }
 
     /// Records that the caller knows of the owner's entry. Returns whether there is one.
-    pub(super) fn acknowledge(&mut self, owner: &OwnerToken) -> bool {
+    pub(in crate::store) fn acknowledge(&mut self, owner: &O) -> bool {
         let Some(waiter) = self.get_mut(owner) else { return false };
         waiter.is_about_to_listen = true;
         true
     }
 
-    pub(super) fn start_listening(&mut self, owner: OwnerToken) {
+    pub(in crate::store) fn start_listening(&mut self, owner: O) {
         *self.listeners.entry(owner).or_default() += 1;
         if let Some(waiter) = self.get_mut(&owner) {
             waiter.is_about_to_listen = false;
         }
     }
 
-    pub(super) fn stop_listening(&mut self, owner: &OwnerToken) {
+    pub(in crate::store) fn stop_listening(&mut self, owner: &O) {
         match self.listeners.get_mut(owner) {
             Some(hints) if *hints > 1 => *hints -= 1,
             _ => {
@@ -130,7 +143,11 @@ impl Queue {
 
     /// Returns the `free` permits that are not promised to waiters ahead of `owner`. An owner that is not
     /// queued is behind all waiters.
-    pub(super) fn available_to<'a>(&self, owner: &OwnerToken, mut free: FreePermits<'a>) -> FreePermits<'a> {
+    pub(in crate::store) fn available_to<'a>(
+        &self,
+        owner: &O,
+        mut free: FreePermits<'a, O>,
+    ) -> FreePermits<'a, O> {
         for waiter in self.waiters.iter().take_while(|waiter| waiter.request.owner != *owner) {
             if waiter.is_active(&self.listeners) {
                 free.promise(waiter.permits);
@@ -140,19 +157,19 @@ impl Queue {
     }
 
     /// Returns whether a waiter that is not a reader is ahead of `owner`.
-    pub(super) fn has_writer_ahead_of(&self, owner: &OwnerToken) -> bool {
+    pub(in crate::store) fn has_writer_ahead_of(&self, owner: &O) -> bool {
         let mut ahead = self.waiters.iter().take_while(|waiter| waiter.request.owner != *owner);
         ahead.any(|waiter| !waiter.is_reader && waiter.is_active(&self.listeners))
     }
 
     /// Returns the waiter that is served next.
-    pub(super) fn first(&self) -> Option<&Waiter> {
+    pub(in crate::store) fn first(&self) -> Option<&Waiter<O>> {
         self.waiters.iter().find(|waiter| waiter.is_active(&self.listeners))
     }
 
     /// Removes the entries that have expired. A waiter that is promised a permit has at most its TTL to take it, so a
     /// stalled waiter blocks the key no longer than its lease would.
-    pub(super) fn expire(&mut self, mut free: FreePermits, now: Instant) {
+    pub(in crate::store) fn expire(&mut self, mut free: FreePermits<O>, now: Instant) {
         self.waiters.retain(|waiter| waiter.expires > now);
         for waiter in &mut self.waiters {
             if free.first(waiter.permits).is_some() && waiter.is_active(&self.listeners) {
@@ -163,17 +180,17 @@ impl Queue {
     }
 
     /// Returns when the next entry expires.
-    pub(super) fn next_expiry(&self) -> Option<Instant> {
+    pub(in crate::store) fn next_expiry(&self) -> Option<Instant> {
         self.waiters.iter().map(|waiter| waiter.expires).min()
     }
 
     /// Returns a future that completes at the next [`wake`](Self::wake), even one before its first poll.
-    pub(super) fn next_change(&mut self) -> OwnedNotified {
+    pub(in crate::store) fn next_change(&mut self) -> OwnedNotified {
         Arc::clone(self.changed.get_or_insert_default()).notified_owned()
     }
 
     /// Completes every waiter's hint, so that it sends its request again. The waiters keep their positions.
-    pub(super) fn make_all_retry(&mut self) {
+    pub(in crate::store) fn make_all_retry(&mut self) {
         for waiter in &mut self.waiters {
             waiter.must_retry = true;
         }
@@ -181,12 +198,12 @@ impl Queue {
     }
 
     /// Returns true once after each [`make_all_retry`](Self::make_all_retry) that found the owner queued.
-    pub(super) fn take_must_retry(&mut self, owner: &OwnerToken) -> bool {
+    pub(in crate::store) fn take_must_retry(&mut self, owner: &O) -> bool {
         self.get_mut(owner).is_some_and(|waiter| mem::take(&mut waiter.must_retry))
     }
 
     /// Makes every pending hint check the key again.
-    pub(super) fn wake(&mut self) {
+    pub(in crate::store) fn wake(&mut self) {
         if let Some(changed) = self.changed.take() {
             changed.notify_waiters();
         }
