@@ -1,147 +1,150 @@
-//! Makes six concurrent calls for two orders. Calls for the same order run one at a time, and calls for
-//! different orders run concurrently.
+//! Starts three processes that take turns at one lock. One of them is killed while it holds the lock, and another
+//! takes over.
 //!
 //! ```sh
-//! cargo run -p quickstart
-//! DISTLOCK_URL=redis://127.0.0.1/ cargo run -p quickstart
+//! cargo run -p quickstart                                     # on a temporary directory
+//! DISTLOCK_URL=redis://127.0.0.1/ cargo run -p quickstart     # on a server
 //! ```
 
 use std::{
-    env,
-    process::ExitCode,
-    sync::Mutex,
+    collections::{BTreeMap, BTreeSet},
+    env, fs,
+    io::{self, BufRead, BufReader, Read},
+    process::{self, Child, Command, ExitCode, Stdio},
     time::{Duration, Instant},
 };
 
 use distlock::{LockError, LockManager, distributed_lock};
 
-/// Charges an order. Only one call per order runs at a time, across all instances.
-#[distributed_lock(key = "order:{order_id}", ttl = 30, wait = "10s")]
-async fn charge(order_id: u64, caller: &Caller<'_>) -> Result<(), LockError> {
-    caller.record("got the lock, charging");
-    tokio::time::sleep(Duration::from_millis(150)).await;
-    caller.record("charged");
+type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
+
+/// Only one process at a time runs this function for a report. If that process dies, the lock is free again after
+/// the TTL of 3 s.
+#[distributed_lock(key = "report:{id}", ttl = "3s", wait = "1m")]
+async fn build_report(id: u64, worker: &str, takes: Duration) -> Result<(), LockError> {
+    println!("{worker} has the lock");
+    tokio::time::sleep(takes).await;
+    println!("{worker} is done");
     Ok(())
 }
+
+/// The main loop of each worker process.
+async fn work(name: &str, url: &str) -> Result<()> {
+    distlock::set_default(LockManager::connect(url).await?);
+    for turn in 1.. {
+        // The victim's second turn is long, so that it is still working when it is killed.
+        let takes = if (name, turn) == (VICTIM, 2) { 60_000 } else { 300 };
+        build_report(7, name, Duration::from_millis(takes)).await?;
+    }
+    Ok(())
+}
+
+// The rest of this file starts the workers, kills one, and prints what happens.
+
+const WORKERS: [&str; 3] = ["alice", "bob", "carol"];
+const VICTIM: &str = "bob";
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let url = env::var("DISTLOCK_URL").unwrap_or_else(|_| "memory://".to_owned());
-    let done = run(&url).await;
+    let result = match &env::args().collect::<Vec<_>>()[1..] {
+        [worker, name] if worker == "--worker" => run_worker(name).await,
+        _ => run_demo().await,
+    };
     distlock::shutdown().await;
-    match done {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("quickstart: {error}");
-            ExitCode::FAILURE
-        }
+    if let Err(error) = &result {
+        eprintln!("quickstart: {error}");
+    }
+    if result.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Works until the demo closes this process's standard input.
+async fn run_worker(name: &str) -> Result<()> {
+    let url = env::var("DISTLOCK_URL")?;
+    let (stop, stopped) = tokio::sync::oneshot::channel();
+    std::thread::spawn(|| stop.send(io::stdin().read_to_end(&mut Vec::new())));
+    tokio::select! {
+        result = work(name, &url) => result.inspect_err(|_| println!("{name} has failed")),
+        _ = stopped => Ok(()),
     }
 }
 
-async fn run(url: &str) -> Result<(), LockError> {
-    distlock::set_default(LockManager::connect(url).await?);
-    println!("Six callers, two orders, one lock for each order.\n");
-    let timeline = Timeline { start: Instant::now(), spans: Mutex::default() };
-    let call = async |name, order_id| {
-        let caller = Caller { timeline: &timeline, name, order_id, called: Instant::now() };
-        caller.record("calls charge");
-        charge(order_id, &caller).await
-    };
-    let (ada, bob, cyd, dan, eve, fay) = tokio::join!(
-        call("Ada", 1),
-        call("Bob", 1),
-        call("Cyd", 2),
-        call("Dan", 1),
-        call("Eve", 2),
-        call("Fay", 2)
-    );
-    for result in [ada, bob, cyd, dan, eve, fay] {
-        result?;
+async fn run_demo() -> Result<()> {
+    if let Ok(url) = env::var("DISTLOCK_URL") {
+        // Report a wrong URL once, and not in each worker.
+        LockManager::connect(&url).await?;
+        println!("Three processes share the lock `report:7`, in the store that DISTLOCK_URL names.\n");
+        return watch_workers(&url);
     }
-    timeline.draw();
-    if url.starts_with("memory:") {
-        println!("\nThe locks were in this process's memory. On Redis, they work across processes:");
-        println!("    DISTLOCK_URL=redis://127.0.0.1/ cargo run -p quickstart");
-    } else {
-        println!(
-            "\nThe locks were on Redis. Run this in two terminals at once: the calls of both take turns."
-        );
+    let directory = env::temp_dir().join(format!("distlock-quickstart-{}", process::id()));
+    fs::create_dir(&directory)?;
+    let path = directory.display().to_string();
+    let url = format!("file://{}", path.replace('%', "%25").replace('?', "%3F").replace('#', "%23"));
+    println!("Three processes share the lock `report:7`, in {url}.\n");
+    let result = watch_workers(&url);
+    fs::remove_dir_all(&directory)?;
+    result?;
+    println!(
+        "To lock across machines, change the URL: DISTLOCK_URL=redis://127.0.0.1/ cargo run -p quickstart"
+    );
+    Ok(())
+}
+
+fn watch_workers(url: &str) -> Result<()> {
+    // The workers share one pipe, so their lines arrive in the order in which they were written.
+    let (reader, writer) = io::pipe()?;
+    let mut workers = BTreeMap::new();
+    for name in WORKERS {
+        let mut command = Command::new(env::current_exe()?);
+        command.args(["--worker", name]).env("DISTLOCK_URL", url);
+        workers.insert(name, command.stdin(Stdio::piped()).stdout(writer.try_clone()?).spawn()?);
+    }
+    drop(writer);
+    let mut output = BufReader::new(reader);
+    let most_holders = narrate(&mut output, &mut workers);
+    for worker in workers.values_mut() {
+        // This closes the worker's standard input first.
+        worker.wait()?;
+    }
+    match most_holders? {
+        1 => println!("\nNo two processes held the lock at the same time."),
+        most => {
+            println!("\n{most} processes held the lock at once. `memory://` only locks within one process.")
+        }
     }
     Ok(())
 }
 
-// The rest of this file only records and prints the timeline.
-
-struct Caller<'a> {
-    timeline: &'a Timeline,
-    name: &'static str,
-    order_id: u64,
-    called: Instant,
-}
-
-struct Timeline {
-    start: Instant,
-    spans: Mutex<Vec<Span>>,
-}
-
-struct Span {
-    name: &'static str,
-    order_id: u64,
-    /// When the call was made, in milliseconds since the timeline started.
-    called_ms: u128,
-    /// When the call acquired the lock.
-    acquired_ms: u128,
-    /// When the call finished.
-    done_ms: u128,
-}
-
-impl Caller<'_> {
-    fn record(&self, what: &str) {
-        let since = |at: Instant| at.duration_since(self.timeline.start).as_millis();
-        let now = since(Instant::now());
-        println!("{now:5} ms  order {}  {}: {what}", self.order_id, self.name);
-        let mut spans = self.timeline.spans.lock().unwrap();
-        match what {
-            "charged" => {
-                for span in spans.iter_mut().filter(|span| span.name == self.name) {
-                    span.done_ms = now;
-                }
+/// Prints the workers' lines, and kills the victim in its second turn. Returns the highest number of concurrent
+/// holders, once two more reports have been built.
+fn narrate(output: &mut impl BufRead, workers: &mut BTreeMap<&str, Child>) -> Result<usize> {
+    let start = Instant::now();
+    let print = |text: &str| println!("{:4.1} s  {text}", start.elapsed().as_secs_f32());
+    let (mut holders, mut most_holders) = (BTreeSet::new(), 0);
+    let (mut victim_turns, mut reports_after_kill) = (0, 0);
+    for line in output.lines() {
+        let line = line?;
+        print(&line);
+        let (name, event) = line.split_once(' ').ok_or("a worker printed an unknown line")?;
+        match event {
+            "has the lock" => {
+                holders.insert(name.to_owned());
+                most_holders = most_holders.max(holders.len());
+                victim_turns += u32::from(name == VICTIM);
             }
-            "calls charge" => {}
-            _ => spans.push(Span {
-                name: self.name,
-                order_id: self.order_id,
-                called_ms: since(self.called),
-                acquired_ms: now,
-                done_ms: now,
-            }),
+            "is done" => {
+                holders.remove(name);
+                reports_after_kill += u32::from(victim_turns == 2);
+            }
+            _ => break,
+        }
+        if let Some(victim) = workers.get_mut(name).filter(|_| name == VICTIM && victim_turns == 2) {
+            victim.kill()?;
+            holders.remove(name);
+            print(&format!("{name} is killed while holding the lock, so the lease has to expire"));
+        }
+        if reports_after_kill == 2 {
+            return Ok(most_holders);
         }
     }
-}
-
-impl Timeline {
-    fn draw(&self) {
-        const MS_PER_COLUMN: u128 = 10;
-        println!("\nOrder by order (. waits, # holds the lock):");
-        let mut spans = self.spans.lock().unwrap();
-        spans.sort_by_key(|span| (span.order_id, span.acquired_ms));
-        for Span { name, order_id, called_ms, acquired_ms, done_ms } in spans.iter() {
-            let (waits, holds) = (acquired_ms - called_ms, done_ms - acquired_ms);
-            let columns = |ms: u128| usize::try_from(ms / MS_PER_COLUMN).unwrap_or_default();
-            let picture = ".".repeat(columns(waits)) + &"#".repeat(columns(holds).max(1));
-            println!("  order {order_id}  {name}  {picture:<50}  waited {waits:3} ms, held {holds:3} ms");
-        }
-        let overlap = |same_order: bool| {
-            spans.iter().enumerate().any(|(at, one)| {
-                let later = spans[at + 1..].iter();
-                let mut others = later.filter(|two| (one.order_id == two.order_id) == same_order);
-                others.any(|two| one.acquired_ms < two.done_ms && two.acquired_ms < one.done_ms)
-            })
-        };
-        println!(
-            "\nTwo holders of one order at the same time: {}.",
-            if overlap(true) { "yes" } else { "never" }
-        );
-        println!("Two orders at the same time: {}.", if overlap(false) { "yes" } else { "no" });
-    }
+    Err("a worker has failed".into())
 }

@@ -1,7 +1,7 @@
-//! Step 6 of docs/tutorial.md: an axum service with a lock and a semaphore.
+//! Step 7 of docs/tutorial.md: an axum service with a lock and a semaphore.
 //!
 //! ```sh
-//! DISTLOCK_URL=redis://127.0.0.1:6379/ cargo run --example tutorial_axum --features axum -- 3000
+//! DISTLOCK_URL=file:locks cargo run --example tutorial_axum --features axum -- 3000
 //! ```
 
 use std::{env, error::Error, time::Duration};

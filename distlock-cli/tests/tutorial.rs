@@ -2,7 +2,7 @@
 
 use std::{process::Stdio, time::Duration};
 
-use test_support::{RedisServer, eventually, example, in_time};
+use test_support::{PostgresServer, RedisServer, TempDir, eventually, example, in_time};
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, BufReader, Lines},
     process::{Child, ChildStdout, Command},
@@ -11,12 +11,12 @@ use tokio::{
 const PAGE: &str = include_str!("../../docs/tutorial.md");
 const PROGRAMS: [&str; 3] = [
     include_str!("../../examples/tutorial_memory.rs"),
-    include_str!("../../examples/tutorial_redis.rs"),
+    include_str!("../../examples/tutorial_processes.rs"),
     include_str!("../../examples/tutorial_axum.rs"),
 ];
 
 /// Only ends a test that would otherwise hang.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the page's code blocks in one language.
 fn blocks(language: &str) -> Vec<&'static str> {
@@ -29,6 +29,32 @@ fn assert_shown(output: &str) {
     assert!(blocks("text").contains(&output), "the tutorial does not show this output:\n{output}");
 }
 
+/// The tutorial's project directory, and the URL that is set in its terminals.
+struct Project {
+    directory: TempDir,
+    url: String,
+}
+
+impl Project {
+    fn new(url: String) -> Self {
+        Self { directory: TempDir::new(), url }
+    }
+
+    fn prepare<'a>(&self, command: &'a mut Command) -> &'a mut Command {
+        command.current_dir(self.directory.path()).env("DISTLOCK_URL", &self.url)
+    }
+
+    async fn who(&self, key: &str) -> String {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_distlock"));
+        let output = self.prepare(&mut command).args(["who", key]).output();
+        String::from_utf8(in_time(TIMEOUT, output).await.unwrap().stdout).unwrap()
+    }
+
+    async fn has_waiter(&self, key: &str) {
+        eventually(TIMEOUT, async || self.who(key).await.contains("1 process")).await;
+    }
+}
+
 /// One of the tutorial's programs, running in its own terminal.
 struct Terminal {
     child: Child,
@@ -36,9 +62,9 @@ struct Terminal {
 }
 
 impl Terminal {
-    fn start(program: &str, argument: &str, server: &RedisServer) -> Self {
+    fn start(program: &str, argument: &str, project: &Project) -> Self {
         let mut command = Command::from(example(program));
-        command.arg(argument).env("DISTLOCK_URL", server.url()).kill_on_drop(true);
+        project.prepare(&mut command).arg(argument).kill_on_drop(true);
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let output = BufReader::new(child.stdout.take().unwrap()).lines();
         Self { child, output }
@@ -56,12 +82,6 @@ impl Terminal {
     fn pid(&self) -> String {
         self.child.id().unwrap().to_string()
     }
-}
-
-async fn who(server: &RedisServer, key: &str) -> String {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_distlock"));
-    let output = command.args(["who", key]).env("DISTLOCK_URL", server.url()).output();
-    String::from_utf8(in_time(TIMEOUT, output).await.unwrap().stdout).unwrap()
 }
 
 /// Removes the values that differ from run to run from the output of `distlock who`.
@@ -85,39 +105,61 @@ fn two_calls_take_turns_in_memory() {
     assert_shown(&String::from_utf8(output.stdout).unwrap());
 }
 
-#[tokio::test]
-async fn a_waiting_process_takes_over_from_a_killed_one() {
-    let mut server = RedisServer::start_with(&["--appendonly", "yes"]);
-
-    // Step 3.
-    let mut alice = Terminal::start("tutorial_redis", "alice", &server);
+/// Follows steps 3 to 5, and returns the terminal of the process that has taken over.
+async fn kill_the_holder(project: &Project) -> Terminal {
+    let mut alice = Terminal::start("tutorial_processes", "alice", project);
     assert_shown(&alice.read(3).await.replace(&format!("process {}", alice.pid()), "process 4242"));
-    let mut bob = Terminal::start("tutorial_redis", "bob", &server);
+    let mut bob = Terminal::start("tutorial_processes", "bob", project);
     assert_shown(&bob.read(1).await.replace(&format!("process {}", bob.pid()), "process 4257"));
 
-    // Step 4.
-    eventually(TIMEOUT, async || server.waiters_of("lock:report:7").await == 1).await;
-    let holder = who(&server, "report:7").await;
+    project.has_waiter("report:7").await;
+    let holder = project.who("report:7").await;
     let on_page = blocks("text").into_iter().find(|block| block.starts_with("key ")).unwrap();
     assert_eq!(without_varying_values(&holder), without_varying_values(on_page));
     assert!(holder.contains(&format!(":{}\n", alice.pid())), "{holder}");
 
-    // Step 5.
     alice.child.kill().await.unwrap();
     assert_shown(&bob.read(2).await);
-    let holder = who(&server, "report:7").await;
+    let holder = project.who("report:7").await;
     assert!(holder.contains(&format!(":{}\n", bob.pid())), "{holder}");
+    bob
+}
 
-    server.stop();
+/// Checks the end of step 6, after the server has been stopped.
+async fn loses_the_lock(mut bob: Terminal) {
     assert!(!in_time(TIMEOUT, bob.child.wait()).await.unwrap().success());
     let mut error = String::new();
     bob.child.stderr.take().unwrap().read_to_string(&mut error).await.unwrap();
     assert!(error.contains("lost"), "{error}");
 }
 
+#[tokio::test]
+async fn a_waiting_process_takes_over_from_a_killed_one_without_a_server() {
+    assert!(PAGE.contains("export DISTLOCK_URL=file:locks\n"));
+    kill_the_holder(&Project::new("file:locks".to_owned())).await;
+}
+
+#[tokio::test]
+async fn the_same_steps_work_on_redis() {
+    let mut server = RedisServer::start_with(&["--appendonly", "yes"]);
+    let project = Project::new(server.url());
+    let bob = kill_the_holder(&project).await;
+    server.stop();
+    loses_the_lock(bob).await;
+}
+
+#[tokio::test]
+async fn the_same_steps_work_on_postgres() {
+    let server = PostgresServer::start();
+    let project = Project::new(server.url());
+    let bob = kill_the_holder(&project).await;
+    drop(server);
+    loses_the_lock(bob).await;
+}
+
 /// Starts an instance of the service on a free port, and returns its URL.
-async fn start_service(server: &RedisServer) -> (Terminal, String) {
-    let mut terminal = Terminal::start("tutorial_axum", "0", server);
+async fn start_service(project: &Project) -> (Terminal, String) {
+    let mut terminal = Terminal::start("tutorial_axum", "0", project);
     let url = terminal.read(1).await.trim_end().replace("listening on ", "http://");
     (terminal, url)
 }
@@ -130,8 +172,9 @@ async fn request_report(service: String, id: u64) -> reqwest::Response {
 #[tokio::test]
 async fn two_services_share_a_lock_and_a_semaphore() {
     let server = RedisServer::start_with(&["--appendonly", "yes"]);
-    let (_first, first) = start_service(&server).await;
-    let (_second, second) = start_service(&server).await;
+    let project = Project::new(server.url());
+    let (_first, first) = start_service(&project).await;
+    let (_second, second) = start_service(&project).await;
 
     let running = tokio::spawn(request_report(first.clone(), 7));
     eventually(TIMEOUT, || server.has("lock:report:7")).await;
@@ -143,7 +186,7 @@ async fn two_services_share_a_lock_and_a_semaphore() {
 
     let requests = [1, 2, 3].map(|id| tokio::spawn(request_report(first.clone(), id)));
     eventually(TIMEOUT, async || server.waiters_of("lock:pdf-renderer").await == 1).await;
-    assert_eq!(who(&server, "pdf-renderer").await.matches("\nholder").count(), 2);
+    assert_eq!(project.who("pdf-renderer").await.matches("\nholder").count(), 2);
     for (id, request) in (1..).zip(requests) {
         assert_eq!(request.await.unwrap().text().await.unwrap(), format!("report {id} is ready\n"));
     }

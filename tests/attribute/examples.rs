@@ -1,7 +1,10 @@
 //! The examples, run as a user runs them. `web::examples` runs those for web frameworks, and `recipes`
 //! runs those that need several processes.
 
-use std::process::{Command, Output};
+use std::{
+    path::Path,
+    process::{Command, Output},
+};
 
 use test_support::{RedisServer, example};
 
@@ -11,21 +14,32 @@ fn run(command: &mut Command) -> (bool, String, String) {
     (status.success(), String::from_utf8(stdout).unwrap(), String::from_utf8(stderr).unwrap())
 }
 
-/// Checks the output of a successful quickstart.
-fn has_charged_all_callers(text: &str) {
-    for caller in ["Ada", "Bob", "Cyd", "Dan", "Eve", "Fay"] {
-        assert!(text.contains(&format!("{caller}: charged")), "{text}");
+/// Checks that the quickstart's workers took turns, and that two of them ran after one was killed.
+fn has_taken_turns(text: &str) {
+    let events: Vec<_> = text.lines().filter_map(|line| Some(line.split_once(" s  ")?.1)).collect();
+    let killed = events.iter().position(|event| event.starts_with("bob is killed")).expect(text);
+    assert_eq!(events[killed - 1], "bob has the lock", "{text}");
+    assert_eq!(events[killed + 1..].len(), 4, "{text}");
+    for turn in events[..killed - 1].chunks(2).chain(events[killed + 1..].chunks(2)) {
+        assert_eq!(turn[0].replace("has the lock", "is done"), turn[1], "{text}");
     }
-    assert!(text.contains("Two holders of one order at the same time: never."), "{text}");
-    assert!(text.contains("Two orders at the same time: yes."), "{text}");
+    assert!(text.contains("No two processes held the lock at the same time."), "{text}");
 }
 
 #[test]
-fn quickstart_runs_without_a_server() {
+fn quickstart_runs_without_a_server_and_cleans_up() {
     let (success, text, errors) = run(&mut example("quickstart"));
-    assert!(success, "{errors}");
-    has_charged_all_callers(&text);
-    assert!(text.trim_end().ends_with("DISTLOCK_URL=redis://127.0.0.1/ cargo run -p quickstart"), "{text}");
+    assert!(success && errors.is_empty(), "{errors}");
+    has_taken_turns(&text);
+    let (_, directory) = text.lines().next().unwrap().split_once("file://").unwrap();
+    assert!(!Path::new(directory.trim_end_matches('.')).exists(), "{text}");
+
+    // The README shows the same lines, apart from the times, the order of the workers and the directory.
+    let readme = include_str!("../../README.md");
+    for line in text.lines().skip(1) {
+        let line = line.split_once(" s  ").map_or(line, |(_, event)| event);
+        assert!(readme.contains(line), "the README does not show `{line}`");
+    }
 }
 
 #[test]
@@ -33,7 +47,13 @@ fn quickstart_runs_on_redis() {
     let server = RedisServer::start();
     let (success, text, errors) = run(example("quickstart").env("DISTLOCK_URL", server.url()));
     assert!(success, "{errors}");
-    has_charged_all_callers(&text);
+    has_taken_turns(&text);
+}
+
+#[test]
+fn quickstart_shows_that_memory_does_not_lock_between_processes() {
+    let (success, text, errors) = run(example("quickstart").env("DISTLOCK_URL", "memory://"));
+    assert!(success && text.contains("processes held the lock at once"), "{text}{errors}");
 }
 
 #[test]

@@ -1,14 +1,14 @@
-//! Step 2 of docs/tutorial.md: processes share a lock on Redis, and one takes over when the other is killed.
+//! Step 2 of docs/tutorial.md: processes share a lock, and one takes over when the other is killed.
 //!
 //! ```sh
-//! DISTLOCK_URL=redis://127.0.0.1:6379/ cargo run --example tutorial_redis -- alice
+//! DISTLOCK_URL=file:locks cargo run --example tutorial_processes -- alice
 //! ```
 
 use std::{env, error::Error, time::Duration};
 
 use distlock::{LockError, LockManager, distributed_lock};
 
-#[distributed_lock(key = "report:{id}", ttl = "5s", wait = "10m")]
+#[distributed_lock(key = "report:{id}", ttl = "15s", wait = "10m")]
 async fn build_report(id: u64, worker: &str) -> Result<(), LockError> {
     for page in 1..=300 {
         println!("{worker}: report {id}, page {page}");
