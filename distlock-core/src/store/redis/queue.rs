@@ -226,7 +226,7 @@ impl KeyOp {
     async fn poll(&self, args: AcquireArgs, old_entries: Vec<String>, since: Instant) -> Result<Acquired> {
         let entry = || self.entry(args, since.elapsed(), NO_CHANNEL);
         if self.key.is_shared() {
-            return Ok(self.request_as_waiter(&entry(), old_entries, since).await?.1);
+            return Ok(self.request_as_waiter(&args.owner, &entry(), old_entries, since).await?.1);
         }
         let reply = self.take_any(args, old_entries).await?;
         if self.key.is_exclusive() {
