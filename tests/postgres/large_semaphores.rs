@@ -153,7 +153,10 @@ async fn an_acquire_that_is_repeated_after_a_lost_reply_takes_no_second_permit()
     hold_only(&db, "(VALUES (7))").await;
     let text = owner.encode(&mut [0; OwnerToken::MAX_BYTES]).to_owned();
     db.execute(&format!("UPDATE distlock.leases SET owner = '{text}'")).await;
-    assert_eq!(wait(&store, &semaphore, &owner).await, Some(7));
+    // The second repetition stands for a call whose renewal of the grant has failed.
+    for _ in 0..2 {
+        assert_eq!(wait(&store, &semaphore, &owner).await, Some(7));
+    }
     assert_eq!(db.count("distlock.leases").await, 1);
 }
 
