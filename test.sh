@@ -260,7 +260,8 @@ long_schedules() {
     cargo run --release -p faults -- simulate --seeds 2000 --mixed
     cargo run --release -p faults -- simulate --seeds 2000 --permits 2
     cargo run --release -p faults -- simulate --seeds 500 --permits 6
-    cargo run --release -p faults -- simulate --seeds 1000 --permits 66
+    cargo run --release -p faults -- simulate --seeds 700 --permits 66
+    cargo run --release -p faults -- simulate --seeds 300 --permits 69
     cargo run --release -p faults -- simulate --seeds 2000 --replay
     cargo run --release -p faults -- simulate --seeds 2000 --shared
 }

@@ -64,7 +64,6 @@ async fn the_user_of_the_manual_can_do_all_that_locks_need() {
     allow(&server, &rules(ONE_SERVER)).await;
     let open = || RedisStore::open(&url(&server)).unwrap();
     contract(&open()).await;
-    permits(&open()).await;
     hand_over(&open(), &open()).await;
     let (holder, waiting) = (
         LockManager::connect(url(&server)).await.unwrap(),
@@ -80,6 +79,12 @@ async fn the_user_of_the_manual_can_do_all_that_locks_need() {
         in_time(SOON, waiter).await.unwrap().unwrap().release().await.unwrap();
         assert_eq!(server.calls(&["publish"]).await, told + 1);
     }
+    holder.lock("provider").permits(64).run(async {}).await.unwrap();
+    assert_eq!(refused(&server).await, [""; 0]);
+
+    // The suite also checks a large semaphore.
+    allow(&server, &["ACL", "SETUSER", "locks", "+zscore", "+zcount"].map(str::to_owned)).await;
+    permits(&open()).await;
     assert_eq!(refused(&server).await, [""; 0]);
 }
 

@@ -248,6 +248,46 @@ async fn a_missing_permission_is_named_and_only_affects_large_semaphores() {
     }
 }
 
+#[tokio::test]
+async fn no_permit_is_granted_that_the_acl_would_not_let_its_holder_release() {
+    let server = RedisServer::start();
+    server.command::<()>(&["ACL", "SETUSER", "default", "-zrem"]).await;
+    let locks = manager(server.url()).await;
+    let first = semaphore(&locks, 100).acquire().await.unwrap();
+    let error = semaphore(&locks, 100).acquire().await.unwrap_err();
+    assert!(error.to_string().contains("`+zrem`"), "{error}");
+    first.release().await.unwrap();
+    let checks = locks.diagnose().await.servers.remove(0).checks;
+    let check = checks.iter().find(|check| check.subject == CheckSubject::LargeSemaphores).unwrap();
+    assert!(check.finding.contains("`+zrem`"), "{check:?}");
+}
+
+#[tokio::test]
+async fn holders_above_a_lowered_limit_do_not_hide_the_free_permits_below_it() {
+    let server = RedisServer::start();
+    let (locks, store) = (manager(server.url()).await, RedisStore::open(&server.url()).unwrap());
+    let mut held = take(&locks, 100, 200).await;
+    for guard in held.extract_if(.., |guard| (64..80).contains(&guard.permit())) {
+        guard.release().await.unwrap();
+    }
+    let key = Key::new("lock", "k").unwrap().with_permits(80);
+    let granted = store.acquire(&key, &OwnerToken::random(), NO_RENEWALS, false).await.unwrap();
+    assert!(matches!(granted, Acquired::Granted { permit: 64, free_permits: Some(15), .. }), "{granted:?}");
+}
+
+#[tokio::test]
+async fn a_lone_holder_with_long_leases_returns_to_the_permit_that_inspect_shows() {
+    let server = RedisServer::start();
+    let locks = manager(server.url()).await;
+    let held = take(&locks, 3, 10).await;
+    sleep(SECOND * 3 / 2).await;
+    for guard in held {
+        guard.release().await.unwrap();
+    }
+    let _alone = semaphore(&locks, 10).acquire().await.unwrap();
+    assert!(locks.inspect("k").await.unwrap().is_some());
+}
+
 /// Later versions must read what this one has stored.
 #[tokio::test]
 async fn the_stored_format_of_the_set_is_frozen() {

@@ -124,7 +124,8 @@ async fn two_nodes_that_are_one_server_are_broken() {
 
 /// Scripts depend on these names, so a release must never remove one.
 const CHECKS: &str = "kind, version, role, commands, keys, fencing, waiters, eviction, persistence, replication, \
-                      rights: locks, rights: fencing, rights: waiters, RESP3, tracking, clock, round trip, listing";
+                      rights: locks, rights: fencing, rights: waiters, RESP3, tracking, clock, round trip, listing, \
+                      permits";
 const RIGHTS: &str = "SET, GET, PTTL, HELLO, EVAL, EVALSHA, PEXPIRE, DEL, TIME, ZADD, ZCARD, ZRANGE, ZREM, PUBSUB, \
                       PUBLISH, SUBSCRIBE";
 /// Locks on one server do not need these commands.

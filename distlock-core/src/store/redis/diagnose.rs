@@ -11,7 +11,7 @@ use super::{
         probes::{self, Probe, ProbeResults},
     },
     key_op::Inner,
-    permit_set::SET_COMMANDS,
+    script::SET_COMMANDS,
     subscriptions::MAX_HANG_UPS,
 };
 use crate::{
@@ -43,7 +43,8 @@ impl Preflight {
         }
         if !self.server.is_quorum_node() {
             diagnosis.unused_rights = self.probe_unused_rights(store).await;
-            diagnosis.checks.extend(large_semaphores(&diagnosis.unused_rights));
+            let large_semaphores = large_semaphores(&diagnosis);
+            diagnosis.checks.extend(large_semaphores);
         }
         diagnosis
     }
@@ -110,8 +111,12 @@ impl Preflight {
 /// Reports whether semaphores can have more than 64 permits. Returns `None` if that is unknown.
 ///
 /// The check passes either way, because most programs have no such semaphore.
-fn large_semaphores(rights: &[Right]) -> Option<Check> {
-    let needed: Vec<_> = rights.iter().filter(|right| SET_COMMANDS.contains(&&*right.command)).collect();
+fn large_semaphores(diagnosis: &ServerDiagnosis) -> Option<Check> {
+    let others =
+        diagnosis.rights.iter().filter(|right| right.command.starts_with('Z') || right.command == "TIME");
+    let own = diagnosis.unused_rights.iter().filter(|right| SET_COMMANDS.contains(&&*right.command));
+    let is_known = own.clone().next().is_some();
+    let needed: Vec<_> = others.chain(own).collect();
     let denied = needed.iter().filter(|right| !right.is_allowed).map(|right| right.command.clone());
     let denied: Vec<_> = denied.collect();
     let finding = if denied.is_empty() {
@@ -119,5 +124,5 @@ fn large_semaphores(rights: &[Right]) -> Option<Check> {
     } else {
         findings::forbids(&denied, "semaphores with more than 64 permits fail")
     };
-    (!needed.is_empty()).then(|| Check::new(CheckSubject::LargeSemaphores, CheckState::Ok, finding))
+    is_known.then(|| Check::new(CheckSubject::LargeSemaphores, CheckState::Ok, finding))
 }

@@ -26,8 +26,8 @@ pub(super) struct PermitHints {
     /// The owners that have requested a permit and not released it yet, and when to forget each. A [`TtlCache`]
     /// would not do, because a forgotten owner can take a second permit.
     owners: Mutex<SweptMap<OwnerToken, (OwnerStage, Instant)>>,
-    /// For each key, the permit that was released last, until a guess has used it.
-    released: TtlCache<Key, usize>,
+    /// For each key, the permit that was released last and whether its lease was long, until a guess has used it.
+    released: TtlCache<Key, (usize, bool)>,
     /// For each key, the permit that was granted last.
     granted: TtlCache<Key, usize>,
 }
@@ -72,10 +72,10 @@ impl PermitHints {
     }
 
     /// Records that the permit which the key specifies was released.
-    pub(super) fn on_released(&self, key: &Key) {
+    pub(super) fn on_released(&self, key: &Key, was_long: bool) {
         if key.permits() <= KEY_PERMITS {
             let now = Instant::now();
-            self.released.insert(key, key.permit(), now, now + RECENT_TTL);
+            self.released.insert(key, (key.permit(), was_long), now, now + RECENT_TTL);
         }
     }
 
@@ -88,9 +88,12 @@ impl PermitHints {
         let released = self.released.get(key, Instant::now);
         self.released.remove(key);
         let after_granted = self.granted.get(key, Instant::now).map(|permit| permit + 1);
-        let mut likely = released.into_iter().chain(after_granted);
-        let mut guesses = Vec::with_capacity(GUESSES);
-        while guesses.len() < GUESSES {
+        // Long leases keep a key from looking idle, so a lone holder would never return to permit 0, which is the
+        // one that `inspect` shows. They are also rare enough to pay for another guess.
+        let mut guesses = Vec::from_iter(released.filter(|(_, was_long)| *was_long).map(|_| 0));
+        let count = guesses.len() + GUESSES;
+        let mut likely = released.map(|(permit, _)| permit).into_iter().chain(after_granted);
+        while guesses.len() < count {
             let mut permit = likely.next().unwrap_or_else(|| random_below(permits)) % permits;
             while guesses.contains(&permit) {
                 permit = (permit + 1) % permits;

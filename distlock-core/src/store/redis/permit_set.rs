@@ -8,12 +8,9 @@ use super::{
     commands::owned,
     key_op::{KeyOp, Result, is_refused},
     keys::{KEY_PERMITS, RedisKey},
-    script::{OwnerArg, Script, millis},
+    script::{OwnerArg, SET_COMMANDS, Script, millis},
 };
 use crate::types::{error::StoreError, holder::Holder, limits::MAX_BUILT_IN_PERMITS, token::OwnerToken};
-
-/// The commands that only `lua/permit_set.lua` needs.
-pub(super) const SET_COMMANDS: [&str; 2] = ["ZSCORE", "ZCOUNT"];
 
 /// The script's reply to a request that it cannot decide without the keys of permits 1 to 63.
 const NEEDS_LONG_FORM: i64 = 5;

@@ -111,7 +111,7 @@ impl KeyOp {
         if !released.or_else(wrong_type_as_not_owned)? {
             return self.hand_over(owner, entries, None).await;
         }
-        self.store.seen.permits.on_released(&op.key);
+        self.store.seen.permits.on_released(&op.key, owner.age() > LONG_LEASE);
         self.waiters().on_release_confirmed(&owner);
         Ok(true)
     }

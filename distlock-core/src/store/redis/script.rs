@@ -80,6 +80,9 @@ impl Script {
 /// A script's reply if the owner held the lock and the waiters need to be notified of the change.
 pub(super) const OWNED_WITH_WAITERS: i64 = 2;
 
+/// The commands that only `lua/permit_set.lua` needs.
+pub(super) const SET_COMMANDS: [&str; 2] = ["ZSCORE", "ZCOUNT"];
+
 /// The compare-and-delete commands of Valkey 9 and Redis 8.4, respectively.
 pub(super) const DELETES: [&str; 2] = ["DELIFEQ", "DELEX"];
 

@@ -2,7 +2,7 @@
 
 /// The two limits with which calls use the semaphore's key. The larger one needs Redis's permit set.
 pub(super) const FEW_PERMITS: u64 = 3;
-pub(super) const PERMITS: u64 = 67;
+pub(super) const PERMITS: u64 = 72;
 
 /// What the workers lock. All times are in ms.
 ///

@@ -365,7 +365,7 @@ mod tests {
         used.remove("HSET");
         // Only a diagnosis probes the commands of large semaphores, so that other programs leave no denials in
         // the server's ACL log.
-        for command in crate::store::redis::permit_set::SET_COMMANDS {
+        for command in crate::store::redis::script::SET_COMMANDS {
             assert!(used.remove(command) && commands_of(CHECK_UNUSED_LUA).contains(command));
         }
         assert_eq!(commands_of(CHECK_LUA), used);

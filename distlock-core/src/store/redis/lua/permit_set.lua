@@ -171,8 +171,12 @@ if own_number then
   return {OK, own_number + 0}
 end
 
--- Holders with a higher limit count too, so this can be too low. It is only a hint, and never decides a grant.
-local free_in_set = math.max(0, limit - KEY_PERMITS - redis.call('ZCOUNT', KEYS[SET], clock, '+inf'))
+-- The first count includes holders above this limit, so after a limit was lowered, the second one can be higher. It is skipped where
+-- an estimate will do: the client sends the long form if it needs the exact number.
+local free_in_set = limit - KEY_PERMITS - redis.call('ZCOUNT', KEYS[SET], clock, '+inf')
+if is_long_form or free_in_set <= 0 then
+  free_in_set = math.max(free_in_set, redis.call('ZCOUNT', KEYS[SET], '(-' .. limit, '-1'))
+end
 
 -- Step 2: try the keys ------------------------------------------------------------------------------------------------
 
@@ -220,6 +224,8 @@ while true do
       end
       number = string.format('%d', number)
       if members == 0 then
+        -- An ACL that denies ZREM must fail this request, because the permit could not be renewed or released.
+        redis.call('ZREM', KEYS[SET], '')
         -- A member of more than 64 bytes makes Redis use a skip list. It would search a small set linearly, at twice the cost.
         redis.call('ZADD', KEYS[SET], '0', string.rep('-', 65))
       end
