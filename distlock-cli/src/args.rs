@@ -32,7 +32,7 @@ pub(crate) struct Cli {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Servers")]
 pub(crate) struct ServerOptions {
-    /// The Redis or PostgreSQL URL; see `distlock --help` for the formats
+    /// The Redis, PostgreSQL or file URL; see `distlock --help` for the formats
     ///
     /// Put a password in an environment variable: other users of this host can see the command line.
     #[arg(long, global = true, env = "DISTLOCK_URL", hide_env_values = true)]

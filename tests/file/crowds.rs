@@ -41,7 +41,7 @@ async fn new_records_remove_expired_ones_and_spare_the_others() {
     let copy = |number: usize, contents| {
         install(&directory, &format!("{}/{number:040x}", &RECORD_OF_K[..10]), contents)
     };
-    let (live, expired) = (copy(0, &live), Vec::from_iter((1..20).map(|number| copy(number, &expired))));
+    let (live, expired) = (copy(0, &live), (1..20).map(|number| copy(number, &expired)).collect::<Vec<_>>());
     eventually(TIMEOUT, async || {
         record(LONG).await;
         !expired.iter().any(|path| path.exists())

@@ -16,6 +16,7 @@ mod paths;
 #[cfg(target_os = "linux")]
 mod reboots;
 mod soak;
+mod waiters;
 
 /// The limit for anything that should happen promptly.
 const TIMEOUT: Duration = Duration::from_secs(20);

@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::OptionFuture;
 use tokio::{runtime::Handle, sync::oneshot, time::timeout};
 
 use super::{
@@ -29,13 +30,11 @@ pub(super) struct Client {
     pub(super) directory: Arc<Directory>,
     pub(super) response_timeout: Duration,
     queued: Arc<Queued>,
-    /// Started on first use.
-    threads: Mutex<Option<Threads>>,
+    /// Started on first use. A forked child starts its own.
+    threads: Mutex<LeakInChild<Threads>>,
 }
 
 struct Threads {
-    /// The process that started the threads. A forked child starts its own.
-    process: u32,
     worker: Sender<Message>,
     background: Handle,
 }
@@ -46,7 +45,7 @@ impl Client {
             directory: Arc::new(directory),
             response_timeout,
             queued: Arc::default(),
-            threads: Mutex::default(),
+            threads: Mutex::new(LeakInChild::new(None)),
         }
     }
 
@@ -91,24 +90,23 @@ impl Client {
         background: &Handle,
         response: impl Future<Output = Result<Result<T, StoreError>, E>>,
     ) -> Result<T, StoreError> {
-        let response = {
+        let mut response = {
             // The caller's runtime may shut down before this future completes, and its clock may be paused.
             let _entered = background.enter();
             // The worker reports a locked shard after one timeout, with a better message.
-            timeout(self.response_timeout * 2, response)
+            LeakInChild::new(Some(Box::pin(timeout(self.response_timeout * 2, response))))
         };
-        match response.await {
-            Ok(Ok(result)) => result,
-            Ok(Err(_)) => Err(StoreError::panicked()),
-            Err(_) => Err(errors::stalled(&self.directory.root)),
+        match OptionFuture::from(response.own().as_mut()).await {
+            Some(Ok(Ok(result))) => result,
+            Some(Err(_)) => Err(errors::stalled(&self.directory.root)),
+            _ => Err(StoreError::panicked()),
         }
     }
 
     /// Sends a message to the worker, and returns the background runtime.
     fn send(&self, message: Message) -> Result<Handle, StoreError> {
         let mut threads = self.threads.lock();
-        forget_if_inherited(&mut threads);
-        let threads = match &mut *threads {
+        let threads = match threads.own() {
             Some(threads) => threads,
             none => none.insert(self.start_threads().map_err(errors::no_thread)?),
         };
@@ -119,17 +117,34 @@ impl Client {
     fn start_threads(&self) -> std::io::Result<Threads> {
         let worker =
             Worker::start(Arc::clone(&self.directory), Arc::clone(&self.queued), self.response_timeout)?;
-        Ok(Threads { process: sys::process_id(), worker, background: background_runtime()? })
+        Ok(Threads { worker, background: background_runtime()? })
     }
 }
 
-impl Drop for Client {
+/// A value that a forked child must neither use nor drop, because that takes a mutex which another thread may have
+/// held at the fork.
+struct LeakInChild<T> {
+    process: u32,
+    value: Option<T>,
+}
+
+impl<T> LeakInChild<T> {
+    fn new(value: Option<T>) -> Self {
+        Self { process: sys::process_id(), value }
+    }
+
+    /// Returns the value, after leaking the parent's.
+    fn own(&mut self) -> &mut Option<T> {
+        let process = sys::process_id();
+        if mem::replace(&mut self.process, process) != process {
+            mem::forget(self.value.take());
+        }
+        &mut self.value
+    }
+}
+
+impl<T> Drop for LeakInChild<T> {
     fn drop(&mut self) {
-        forget_if_inherited(self.threads.get_mut());
+        self.own();
     }
-}
-
-/// In a forked child, leaks the parent's channel. Dropping it takes a mutex that may have been locked at the fork.
-fn forget_if_inherited(threads: &mut Option<Threads>) {
-    mem::forget(threads.take_if(|threads| threads.process != sys::process_id()));
 }

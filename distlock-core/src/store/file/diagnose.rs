@@ -57,14 +57,11 @@ pub(super) fn diagnose(directory: &Directory, timeout: Duration) -> Vec<Check> {
     };
     let Scope { path, file_system, risks: mut checks } = Scope::of(&directory.root);
     let scope = format!("locks exclude the processes of this machine that use `{}`", path.display());
-    let scope = match &file_system {
-        Some(name) => Check::new(CheckSubject::FileSystem, CheckState::Ok, format!("{scope}, on {name}")),
-        None => {
-            let finding =
-                format!("{scope}; check that it is on a local disk, which this system does not report");
-            Check::new(CheckSubject::FileSystem, CheckState::Unknown, finding)
-        }
+    let (state, place) = match &file_system {
+        Some(name) => (CheckState::Ok, format!(", on {name}")),
+        None => (CheckState::Unknown, "; check that it is on a local disk".to_owned()),
     };
+    let scope = Check::new(CheckSubject::FileSystem, state, scope + &place);
     for passed in [scope, access] {
         if checks.iter().all(|check| check.subject != passed.subject) {
             checks.insert(0, passed);

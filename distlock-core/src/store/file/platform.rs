@@ -58,11 +58,16 @@ mod unix {
     /// Gives a new file or directory the permissions and the owner of the lock directory, whatever the umask is.
     pub(in crate::store::file) fn copy_access(root: &Path, path: &Path) -> io::Result<()> {
         let (root, file) = (fs::metadata(root)?, File::open(path)?);
+        let (opened, named) = (file.metadata()?, fs::symlink_metadata(path)?);
+        if (opened.dev(), opened.ino()) != (named.dev(), named.ino()) {
+            // Root must not give away the target of a link.
+            return Err(io::Error::other("another process has replaced it"));
+        }
         // Only root may change the owner. Without this, one `sudo distlock run` would lock the owner out.
         let _ = fchown(&file, Some(root.uid()), Some(root.gid()))
             .or_else(|_| fchown(&file, None, Some(root.gid())));
         // Leave out the sticky bit, which would keep users from replacing each other's records.
-        let mask = if file.metadata()?.is_dir() { 0o2777 } else { 0o666 };
+        let mask = if opened.is_dir() { 0o2777 } else { 0o666 };
         file.set_permissions(fs::Permissions::from_mode(root.mode() & mask))
     }
 

@@ -21,8 +21,10 @@ use crate::{
     types::{error::StoreError, holder::HolderId, key::Key},
 };
 
-/// How many records each new record checks for expiry. In the long run, about one record in this many is expired.
-const SWEEP_SAMPLE: usize = 8;
+/// One new record in `SWEEP_EVERY` checks `SWEEP_SAMPLE` others for expiry. That shares the cost of listing the
+/// folder, and leaves about one record in eight expired in the long run.
+const SWEEP_EVERY: usize = 8;
+const SWEEP_SAMPLE: usize = 64;
 
 /// A synced record that is not visible yet.
 pub(super) struct Prepared {
@@ -46,7 +48,8 @@ impl Prepared {
         }
         let staged = directory.stage(&format::encode_record(key.as_str(), record))?;
         staged.sync()?;
-        let mut expired = fastrand::choose_multiple(files_in(&folder)?, SWEEP_SAMPLE);
+        let candidates = if fastrand::usize(..SWEEP_EVERY) == 0 { files_in(&folder)? } else { Vec::new() };
+        let mut expired = fastrand::choose_multiple(candidates, SWEEP_SAMPLE);
         expired.retain(|path| is_expired(path));
         Ok(Self { staged, name: directory.record(key), expired })
     }

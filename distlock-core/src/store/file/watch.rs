@@ -18,13 +18,15 @@ use crate::types::key::Key;
 const POLLS_PER_HOLD: u32 = 16;
 
 const MIN_DELAY: Duration = Duration::from_millis(1);
-const MAX_DELAY_OF_FIRST: Duration = Duration::from_millis(50);
 const MAX_DELAY: Duration = Duration::from_millis(250);
+
+/// A waiter far back may exceed [`MAX_DELAY`], with this much for each position in the queue.
+const MAX_DELAY_PER_POSITION: Duration = Duration::from_millis(16);
 
 /// The delay after a failed read. Usually a write has interfered, and otherwise the next request reports the error.
 const DELAY_AFTER_FAILURE: Duration = Duration::from_millis(4);
 
-/// Large shards take long to decode, so each megabyte adds 100 ms to the delay.
+/// Large shards take long to decode, so the delay is at least 100 ms for each megabyte.
 const BYTES_PER_MICROSECOND: usize = 10;
 
 /// A pending hint.
@@ -36,12 +38,13 @@ pub(super) struct Watch {
     pub(super) due_at: Instant,
     /// A thread that is awake anyway polls a little early, so that its watches share their wake-ups.
     pub(super) earliest: Instant,
+    is_new: bool,
 }
 
 impl Watch {
     pub(super) fn new(key: Key, owner: StoredOwner, wake: oneshot::Sender<()>) -> Self {
-        let due_at = Instant::now() + MIN_DELAY;
-        Self { shard: shard_of(&key), key, owner, wake, due_at, earliest: due_at }
+        let due_at = Instant::now();
+        Self { shard: shard_of(&key), key, owner, wake, due_at, earliest: due_at, is_new: true }
     }
 
     pub(super) fn is_cancelled(&self) -> bool {
@@ -52,17 +55,19 @@ impl Watch {
     /// it could be read.
     pub(super) fn poll(self, shard: Option<(&mut State, usize)>) -> Option<Self> {
         let delay = match shard.and_then(|(state, size)| Some((self.check(state)?, size))) {
+            // A waiter whose requests fail, as on a full disk, must not spin.
+            Some((Break(()), _)) if self.is_new => MIN_DELAY,
             Some((Break(()), _)) => {
                 let _ = self.wake.send(());
                 return None;
             }
             Some((Continue(delay), size)) => {
-                (delay + Duration::from_micros((size / BYTES_PER_MICROSECOND) as u64)).min(MAX_DELAY)
+                delay.max(Duration::from_micros((size / BYTES_PER_MICROSECOND) as u64))
             }
             None => DELAY_AFTER_FAILURE,
         };
         let now = Instant::now();
-        Some(Self { due_at: now + delay, earliest: now + delay / 2, ..self })
+        Some(Self { due_at: now + delay, earliest: now + delay * 3 / 4, is_new: false, ..self })
     }
 
     /// Breaks if the waiter should send a request, and otherwise continues with the delay until the next poll.
@@ -79,7 +84,8 @@ impl Watch {
             if waiter.must_retry || txn.permit_for(self.owner).is_some() {
                 return Break(());
             }
-            Continue((held_for / POLLS_PER_HOLD).clamp(MIN_DELAY, MAX_DELAY_OF_FIRST) * position)
+            let delay = (held_for / POLLS_PER_HOLD).clamp(MIN_DELAY, MAX_DELAY) * position;
+            Continue(delay.min(MAX_DELAY.max(MAX_DELAY_PER_POSITION * position)))
         });
         checked.ok()
     }

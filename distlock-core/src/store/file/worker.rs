@@ -30,6 +30,10 @@ use crate::types::error::StoreError;
 const FIRST_LOCK_DELAY: Duration = Duration::from_micros(50);
 const MAX_LOCK_DELAY: Duration = Duration::from_millis(2);
 
+/// After a batch that took longer than this, the thread leaves the shard alone for as long. Other processes could
+/// otherwise find it locked at every attempt.
+const YIELD_FOR: Duration = MAX_LOCK_DELAY.saturating_mul(2);
+
 pub(super) enum Message {
     Job(Job),
     Watch(Watch),
@@ -138,13 +142,16 @@ impl Worker {
 
     fn run_backlogs(&mut self) {
         for (number, mut backlog) in mem::take(&mut self.backlogs) {
-            if backlog.due_at <= Instant::now() {
+            let began = Instant::now();
+            if backlog.due_at <= began && !backlog.jobs.is_empty() {
                 match self.run_batch(number, &mut backlog.jobs) {
-                    Ok(()) => self.schedule_retry(number, &mut backlog),
+                    Ok(()) if !backlog.jobs.is_empty() => self.schedule_retry(number, &mut backlog),
+                    Ok(()) if began.elapsed() > YIELD_FOR => backlog.due_at = Instant::now() + YIELD_FOR,
+                    Ok(()) => {}
                     Err(error) => backlog.jobs.drain(..).for_each(|job| job.fail(error.clone())),
                 }
             }
-            if !backlog.jobs.is_empty() {
+            if !backlog.jobs.is_empty() || backlog.due_at > began {
                 self.backlogs.insert(number, backlog);
             }
         }

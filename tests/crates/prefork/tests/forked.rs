@@ -4,15 +4,20 @@ use std::process::Command;
 
 use test_support::{RedisServer, TempDir};
 
-/// Asserts that the program prints this line, on Redis and on the file store.
+/// Asserts that the program prints this line.
+fn prints_on(url: &str, args: &[&str], line: &str) {
+    let output = Command::new(env!("CARGO_BIN_EXE_prefork")).arg(url).args(args).output().unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
+    assert!(text.lines().any(|printed| printed == line), "{text}{}", String::from_utf8_lossy(&output.stderr));
+}
+
 fn prints(args: &[&str], line: &str) {
-    let (server, directory) = (RedisServer::start(), TempDir::new());
-    for url in [server.url(), format!("{}?response_timeout=20s", directory.lock_url())] {
-        let output = Command::new(env!("CARGO_BIN_EXE_prefork")).arg(&url).args(args).output().unwrap();
-        let (text, errors) =
-            (String::from_utf8(output.stdout).unwrap(), String::from_utf8_lossy(&output.stderr));
-        assert!(text.lines().any(|printed| printed == line), "{url}: {text}{errors}");
-    }
+    prints_on(&RedisServer::start().url(), args, line);
+}
+
+fn prints_on_files(args: &[&str], line: &str) {
+    let directory = TempDir::new();
+    prints_on(&format!("{}?response_timeout=20s", directory.lock_url()), args, line);
 }
 
 #[test]
@@ -33,4 +38,15 @@ fn a_child_that_drops_inherited_guards_calls_and_managers_does_not_hang() {
 #[test]
 fn a_child_that_drains_an_inherited_manager_does_not_hang() {
     prints(&["drain"], "all children exited: true");
+}
+
+#[test]
+fn on_the_file_store_children_exclude_each_other_and_end_no_lease_of_their_parent() {
+    prints_on_files(&[], "1 of 3 workers held the key");
+    prints_on_files(&[], "the parent's lock outlasted its child: true");
+}
+
+#[test]
+fn on_the_file_store_a_child_that_drains_and_drops_what_it_inherited_does_not_hang() {
+    prints_on_files(&["drain"], "all children exited: true");
 }
