@@ -253,6 +253,8 @@ long_postgres() {
 }
 # The `exactly_once` example through failovers and crashes: with and without `IdempotencyLayer` and PgBouncer.
 long_payments() { cargo test "${packages[@]}" --test payments_soak -- --ignored --show-output; }
+# Processes that share a `file://` directory are killed and stopped.
+long_file() { cargo test "${packages[@]}" --test locking file::soak::long_soak -- --ignored --show-output; }
 long_idle() { cargo test "${packages[@]}" --test servers an_idle_connection -- --ignored; }
 long_schedules() {
     cargo run --release -p faults -- simulate --seeds 2000

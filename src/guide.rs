@@ -6,6 +6,7 @@
 //! - [`testing`]: testing locked functions without a server
 //! - [`servers`]: URLs, Redis settings, Sentinel, Cluster, Redlock and managed Redis
 //! - [`postgres`]: locks in PostgreSQL, preventing stale writes, and exactly once
+//! - [`file`](mod@file): locks between the processes of one machine, without a server
 //! - [`monitoring`]: log events, metrics, alerts and force unlock
 //! - [`troubleshooting`]: errors and symptoms, with their causes
 //! - [`guarantees`]: what distlock guarantees, and under which conditions
@@ -28,6 +29,7 @@ macro_rules! page {
         #[doc = "[benchmarks.md]: crate::guide#more-pages"]
         #[doc = "[design.md]: crate::guide#more-pages"]
         #[doc = "[fencing.md]: crate::guide::fencing"]
+        #[doc = "[file.md]: mod@crate::guide::file"]
         #[doc = "[guarantees.md]: crate::guide::guarantees"]
         #[doc = "[migrating.md]: crate::guide::migrating"]
         #[doc = "[monitoring.md]: crate::guide::monitoring"]
@@ -76,6 +78,7 @@ page!(
     postgres,
     "../docs/postgres.md"
 );
+page!(file, "../docs/file.md");
 page!(monitoring, "../docs/monitoring.md");
 page!(troubleshooting, "../docs/troubleshooting.md");
 page!(guarantees, "../docs/guarantees.md");
