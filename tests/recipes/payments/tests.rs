@@ -118,8 +118,8 @@ impl Service {
 #[test]
 fn the_page_shows_the_tested_code() {
     let block = format!("```rust\n{}```\n", include_str!("recipe.rs"));
-    let page = include_str!("../../../docs/recipes.md");
-    assert!(page.contains(&block), "docs/recipes.md and tests/recipes/payments/recipe.rs differ");
+    let page = include_str!("../../../docs/idempotency.md");
+    assert!(page.contains(&block), "docs/idempotency.md and tests/recipes/payments/recipe.rs differ");
 }
 
 #[tokio::test]

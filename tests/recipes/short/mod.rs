@@ -1,15 +1,16 @@
-//! The short recipes. Each module includes the page's code verbatim.
+//! The manual's short recipes. Each module includes a page's code verbatim.
 
 #[test]
 fn the_page_has_the_code_that_is_tested() {
-    let page = include_str!("../../../docs/recipes.md");
-    for code in [
-        include_str!("changing_limit.rs"),
-        include_str!("leader_address.rs"),
-        include_str!("rate_limit.rs"),
-        include_str!("several_permits.rs"),
+    let locks = ("docs/locks.md", include_str!("../../../docs/locks.md"));
+    let jobs = ("docs/jobs.md", include_str!("../../../docs/jobs.md"));
+    for ((name, page), code) in [
+        (locks, include_str!("changing_limit.rs")),
+        (jobs, include_str!("leader_address.rs")),
+        (locks, include_str!("rate_limit.rs")),
+        (locks, include_str!("several_permits.rs")),
     ] {
-        assert!(page.contains(&format!("```rust\n{code}```\n")), "docs/recipes.md lacks:\n{code}");
+        assert!(page.contains(&format!("```rust\n{code}```\n")), "{name} lacks:\n{code}");
     }
 }
 
