@@ -1,4 +1,4 @@
-//! The access rules that docs/servers.md gives are enough, and none is too many. A missing right is named.
+//! The access rules that docs/redis.md gives are enough, and none is too many. A missing right is named.
 
 use std::{
     fs,
@@ -15,9 +15,9 @@ use tracing::subscriber::set_default;
 
 use super::{SOON, renews_by_set, warnings::Warnings};
 
-/// The rules of a line `ACL SETUSER locks ..` in docs/servers.md, which follows a heading of this text.
+/// The rules of a line `ACL SETUSER locks ..` in docs/redis.md, which follows a heading of this text.
 fn rules(heading: &str) -> Vec<String> {
-    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/servers.md")).unwrap();
+    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/redis.md")).unwrap();
     let (_, after) = page.split_once(&format!("{heading}\n\n```text\n")).expect("the heading");
     let (line, _) = after.split_once("\n```").unwrap();
     line.split_whitespace().map(str::to_owned).collect()

@@ -60,7 +60,7 @@ const DATABASES: &[&str] = &["redis://", "rediss://", "valkey", "unix", "redlock
 
 #[test]
 fn the_manual_has_every_parameter() {
-    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/servers.md")).unwrap();
+    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/redis.md")).unwrap();
     let (_, table) = page.split_once("| parameter | value | for |").unwrap();
     let rows = table.lines().skip(2).take_while(|line| line.starts_with('|'));
     let mut told: Vec<_> = rows

@@ -16,7 +16,7 @@ async fn assert_turns_at(url: String) {
 
 #[tokio::test]
 async fn the_documented_acl_rules_are_enough() {
-    let mut lines = include_str!("../../docs/servers.md").lines();
+    let mut lines = include_str!("../../docs/redis.md").lines();
     let rules = lines.find(|line| line.starts_with("ACL SETUSER locks")).unwrap();
     let server = RedisServer::start();
     server.command::<()>(&rules.split_whitespace().collect::<Vec<_>>()).await;
