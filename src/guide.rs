@@ -1,45 +1,55 @@
 //! The distlock manual. This module only exists in the documentation.
 //!
-//! - [`tutorial`]: from `memory://` to two processes on Redis and an axum service
-//! - [`using`]: choosing settings, handling errors and shutting down
-//! - [`recipes`]: code for jobs, handlers, payments, leaders and transactions
-//! - [`testing`]: testing locked functions without a server
-//! - [`servers`]: URLs, Redis settings, Sentinel, Cluster, Redlock and managed Redis
+//! # Writing your code
+//! - [`tutorial`]: from one process to two, then a server and an axum service
+//! - [`using`]: the manager, keys, `ttl` and `wait`, errors, and graceful shutdown
+//! - [`locks`]: semaphores, read-write locks, several keys, nested calls, spawned tasks and HTTP handlers
+//! - [`jobs`]: run-once jobs, cron, leader election and database migrations
+//! - [`idempotency`]: idempotency keys, payments, webhooks and single-flight caches
+//! - [`fencing`]: rejecting late writes
+//! - [`testing`]: testing locked functions, with or without a server
+//! - [`migrating`]: coming from Redisson, ShedLock, Lock4j, Spring Integration, redsync or rslock
+//!
+//! # Stores
+//! - [`redis`](crate::guide::redis): server settings, URLs, TLS, ACLs, Sentinel, Cluster, Redlock and managed Redis
 //! - [`postgres`]: locks in PostgreSQL, preventing stale writes, and exactly once
 //! - [`file`](mod@file): locks between the processes of one machine, without a server
+//!
+//! # In production
 //! - [`monitoring`]: log events, metrics, alerts and force unlock
-//! - [`troubleshooting`]: errors and symptoms, with their causes
-//! - [`guarantees`]: what distlock guarantees, and under which conditions
-//! - [`fencing`]: rejecting late writes
-//! - [`migrating`]: coming from Redisson, ShedLock, Lock4j, Spring Integration, redsync or rslock
-//! - [`upgrading`]: deploying a newer distlock
+//! - [`troubleshooting`]: symptoms and error messages, with their causes
+//! - [`guarantees`]: what distlock guarantees, under which conditions, and what a crash does
 //!
 //! # More pages
-//! These files are in the `docs/` directory of the package and the repository:
+//! These files are in the repository:
 //!
-//! - `design.md`: how distlock works, and what it stores on the server
-//! - `benchmarks.md`: latency, throughput and memory, compared with other libraries
+//! - `CHANGELOG.md`: what is in the release, and what to do when you upgrade
+//! - `DESIGN.md`: how distlock works, and what it stores on the server
+//! - `distlock-cli/README.md`: the `distlock` command-line tool
+//! - `docs/benchmarks.md`: latency, throughput and memory, compared with other libraries
 
 /// Turns a page into a module, and points its links at the other modules.
 ///
-/// Each page defines its links at the end, as in `[recipes.md]: recipes.md`, for people who read the file.
+/// Each page defines its links at the end, as in `[locks.md]: locks.md`, for people who read the file.
 /// Markdown uses the first definition of a link, so the definitions here take precedence.
 macro_rules! page {
     ($(#[$attribute:meta])* $name:ident, $file:literal) => {
+        #[doc = "[DESIGN.md]: crate::guide#more-pages"]
         #[doc = "[benchmarks.md]: crate::guide#more-pages"]
-        #[doc = "[design.md]: crate::guide#more-pages"]
+        #[doc = "[cli]: crate::guide#more-pages"]
         #[doc = "[fencing.md]: crate::guide::fencing"]
         #[doc = "[file.md]: mod@crate::guide::file"]
         #[doc = "[guarantees.md]: crate::guide::guarantees"]
+        #[doc = "[idempotency.md]: crate::guide::idempotency"]
+        #[doc = "[jobs.md]: crate::guide::jobs"]
+        #[doc = "[locks.md]: crate::guide::locks"]
         #[doc = "[migrating.md]: crate::guide::migrating"]
         #[doc = "[monitoring.md]: crate::guide::monitoring"]
         #[doc = "[postgres.md]: crate::guide::postgres"]
-        #[doc = "[recipes.md]: crate::guide::recipes"]
-        #[doc = "[servers.md]: crate::guide::servers"]
+        #[doc = "[redis.md]: crate::guide::redis"]
         #[doc = "[testing.md]: crate::guide::testing"]
         #[doc = "[troubleshooting.md]: crate::guide::troubleshooting"]
         #[doc = "[tutorial.md]: crate::guide::tutorial"]
-        #[doc = "[upgrading.md]: crate::guide::upgrading"]
         #[doc = "[using.md]: crate::guide::using"]
         #[doc = ""]
         #[doc = include_str!($file)]
@@ -60,10 +70,17 @@ page!(
     "../docs/using.md"
 );
 page!(
-    // The page's handlers only compile with these features.
-    #[cfg(any(not(doctest), all(feature = "idempotency", feature = "sqlx")))]
-    recipes,
-    "../docs/recipes.md"
+    // The page's handlers only compile with this feature.
+    #[cfg(any(not(doctest), feature = "axum"))]
+    locks,
+    "../docs/locks.md"
+);
+page!(jobs, "../docs/jobs.md");
+page!(
+    // The layer, `replay` and the payment only compile with these features.
+    #[cfg(any(not(doctest), all(feature = "idempotency", feature = "replay", feature = "sqlx")))]
+    idempotency,
+    "../docs/idempotency.md"
 );
 page!(
     #[cfg(any(not(doctest), feature = "axum"))]
@@ -71,7 +88,7 @@ page!(
     "../docs/testing.md"
 );
 page!(migrating, "../docs/migrating.md");
-page!(servers, "../docs/servers.md");
+page!(redis, "../docs/redis.md");
 page!(
     // The page's code needs sqlx and diesel, so `tests/drivers` compiles it.
     #[cfg(not(doctest))]
@@ -83,16 +100,23 @@ page!(monitoring, "../docs/monitoring.md");
 page!(troubleshooting, "../docs/troubleshooting.md");
 page!(guarantees, "../docs/guarantees.md");
 page!(fencing, "../docs/fencing.md");
-page!(upgrading, "../docs/upgrading.md");
 
-// Keeps existing links to `guide::operations` working.
+// The hidden names below keep existing links working.
 #[doc(hidden)]
-pub use monitoring as operations;
+pub use self::{monitoring as operations, redis as servers};
+
+/// The recipes are in [`locks`], [`jobs`] and [`idempotency`].
+#[doc(hidden)]
+pub mod recipes {}
+
+/// The steps for an upgrade are in `CHANGELOG.md`.
+#[doc(hidden)]
+pub mod upgrading {}
 
 /// Compiles the code blocks of the pages that are not modules.
 #[cfg(doctest)]
 mod compiled {
-    #[doc = include_str!("../docs/design.md")]
+    #[doc = include_str!("../DESIGN.md")]
     struct Design;
     #[doc = include_str!("../docs/benchmarks.md")]
     struct Benchmarks;

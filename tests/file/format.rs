@@ -1,6 +1,6 @@
 //! The files' bytes must not change, because processes of different versions share a directory.
 //!
-//! The fixtures were written by a separate implementation of the description in `docs/design.md`.
+//! The fixtures were written by a separate implementation of the description in `DESIGN.md`.
 
 use std::{
     fs,

@@ -1,5 +1,5 @@
-//! The examples behind `docs/recipes.md`, run as several processes that share a Redis server, and the page's
-//! own code: the payment recipe on PostgreSQL, and the short recipes.
+//! The examples behind `docs/locks.md`, `docs/jobs.md` and `docs/idempotency.md`, run as several processes that
+//! share a Redis server, and the pages' own code: the payment recipe on PostgreSQL, and the short recipes.
 
 mod catalog;
 mod instance;

@@ -39,6 +39,7 @@ fn every_published_package_has_its_files_and_no_more() {
             "Cargo.toml",
             "Cargo.toml.orig",
             "CHANGELOG.md",
+            "DESIGN.md",
             "attribute.md",
         ];
         let is_expected = |file: &&&str| {

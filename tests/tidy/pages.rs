@@ -4,9 +4,13 @@ use std::collections::BTreeMap;
 
 use crate::{files, none, root, text};
 
+/// The pages outside `docs/` whose links are checked.
+const OTHER_PAGES: [&str; 5] =
+    ["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "DESIGN.md", "distlock-cli/README.md"];
+
 /// The pages for users and for contributors.
 fn pages() -> BTreeMap<String, String> {
-    let others = ["README.md", "CONTRIBUTING.md"].map(|page| (page.to_owned(), text(page)));
+    let others = OTHER_PAGES.map(|page| (page.to_owned(), text(page)));
     own_pages().into_iter().chain(others).collect()
 }
 
@@ -56,7 +60,8 @@ fn every_link_leads_to_a_file_and_a_heading() {
             }
             for target in inline.chain(definition(&line)).filter(|target| !target.contains("://")) {
                 let (path, anchor) = target.split_once('#').unwrap_or((target, ""));
-                let folder = if file.starts_with("docs/") && !path.starts_with("../") { "docs/" } else { "" };
+                let own_folder = &file[..file.rfind('/').map_or(0, |at| at + 1)];
+                let folder = if path.starts_with("../") { "" } else { own_folder };
                 let path = if path.is_empty() {
                     file.clone()
                 } else {
