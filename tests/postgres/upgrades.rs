@@ -25,6 +25,16 @@ async fn the_statements_of_version_1_have_not_changed() {
     assert_eq!(hash.get::<_, &str>(0), "89303d553e714655695588d989ccf6ef");
 }
 
+/// A database that has version 2 never runs the script again. To change a statement, raise `schema::VERSION` too.
+#[tokio::test]
+async fn the_statements_of_version_2_have_not_changed() {
+    let lines = PostgresStore::SCHEMA.lines().map(str::trim);
+    let script: Vec<_> = lines.filter(|line| !line.is_empty() && !line.starts_with("--")).collect();
+    let db = Database::start().await;
+    let hash = db.sql.query_one("SELECT md5($1)", &[&script.join("\n")]).await.unwrap();
+    assert_eq!(hash.get::<_, &str>(0), "296f9924acc53da9c04e42c47f9c9b04");
+}
+
 #[tokio::test]
 async fn what_a_process_of_version_1_has_stored_is_respected() {
     let db = Database::start().await;
