@@ -108,8 +108,8 @@ pub(crate) async fn idle() {
             holders.into_iter().filter_map(|holder| holder?.waiters).sum::<u64>()
         };
         eventually(Duration::from_secs(60), async || waiters().await == IDLE_WAITERS as u64).await;
-        // Waiters poll more often during the first four seconds after a grant.
-        sleep(Duration::from_secs(4)).await;
+        // Waiters poll more often during the first eight seconds after a grant.
+        sleep(Duration::from_secs(8)).await;
         let (before, start) = (cpu_time(&children), Instant::now());
         sleep(DURATION).await;
         let share = cpu_time(&children).saturating_sub(before).div_duration_f64(start.elapsed());

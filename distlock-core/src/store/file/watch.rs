@@ -18,10 +18,10 @@ use crate::types::key::Key;
 const POLLS_PER_HOLD: u32 = 16;
 
 const MIN_DELAY: Duration = Duration::from_millis(1);
-const MAX_DELAY: Duration = Duration::from_millis(250);
+const MAX_DELAY: Duration = Duration::from_millis(500);
 
 /// A waiter far back may exceed [`MAX_DELAY`], with this much for each position in the queue.
-const MAX_DELAY_PER_POSITION: Duration = Duration::from_millis(16);
+const MAX_DELAY_PER_POSITION: Duration = Duration::from_millis(50);
 
 /// The delay after a failed read. Usually a write has interfered, and otherwise the next request reports the error.
 const DELAY_AFTER_FAILURE: Duration = Duration::from_millis(4);
