@@ -108,7 +108,7 @@ fn watch_workers(url: &str) -> Result<()> {
     match most_holders? {
         1 => println!("\nNo two processes held the lock at the same time."),
         most => {
-            println!("\n{most} processes held the lock at once. `memory://` only locks within one process.")
+            println!("\n{most} processes held the lock at once. `memory://` only locks within one process.");
         }
     }
     Ok(())

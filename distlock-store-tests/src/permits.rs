@@ -82,7 +82,7 @@ async fn large_semaphore(store: &dyn Store, permits: usize) {
         let owner = Owner::new(store, &key);
         match owner.acquire(ttl).await {
             Acquired::Granted { permit, .. } => {
-                holders.push((permit, Owner { key: key.at_permit(permit), ..owner }))
+                holders.push((permit, Owner { key: key.at_permit(permit), ..owner }));
             }
             other => claim(false, LARGEST, (holders.len(), other)),
         }

@@ -131,7 +131,7 @@ impl Fixture {
         match self {
             Self::Memory(_) => no_server(),
             Self::File(_, locked) => {
-                locked.lock().unwrap().drain(..).for_each(|shard| shard.unlock().unwrap())
+                locked.lock().unwrap().drain(..).for_each(|shard| shard.unlock().unwrap());
             }
             Self::Redis(server) => server.resume(),
             Self::Postgres(server, _) => server.resume(),

@@ -136,8 +136,10 @@ fn is_from_earlier_boot(header: Option<Header>, path: &Path) -> bool {
     modified < booted || (header.is_some() && modified > SystemTime::now() + CLOCK_TOLERANCE)
 }
 
-/// Returns the header, and the body if it is intact.
-fn read(mut file: &File) -> io::Result<(Result<Header, Invalid>, Option<Vec<u8>>)> {
+/// A shard's header, and its body if that is intact.
+type Parts = (Result<Header, Invalid>, Option<Vec<u8>>);
+
+fn read(mut file: &File) -> io::Result<Parts> {
     let mut start = Vec::with_capacity(FIRST_READ);
     file.take(FIRST_READ as u64).read_to_end(&mut start)?;
     let header = match Header::decode(&start) {

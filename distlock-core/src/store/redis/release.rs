@@ -93,9 +93,8 @@ impl KeyOp {
         }
         match (self.key.permit(), self.store.seen.permits.forget(owner)) {
             // The key also has the number 0 if its caller does not know the permit.
-            (0, Some(OwnerStage::Holds(permit))) => Some(permit),
             (0, Some(OwnerStage::FirstRequest | OwnerStage::Unknown)) => None,
-            (permit, _) => Some(permit),
+            (0, Some(OwnerStage::Holds(permit))) | (permit, _) => Some(permit),
         }
     }
 
