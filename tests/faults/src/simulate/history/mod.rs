@@ -453,8 +453,15 @@ impl History {
         };
         // A server that loses its data frees the blocked permits.
         let blocked = if self.has_lost_data { 0 } else { self.plan.blocked_locks().len() / KEYS };
+        // Requests that wait for a runtime's first connection are sent in any order, so the first waiter's request
+        // may not have been counted among a semaphore's holders yet.
+        let has_connected = self.calls.iter().any(|other| {
+            (other.process, other.lane) == (call.process, call.lane)
+                && other.granted.as_ref().is_some_and(|granted| granted.when.number < call.started.number)
+        });
+        let unordered = usize::from(call.plan.permits > 1 && !has_connected);
         let mut passed_over = self.calls.iter().enumerate().filter(|(_, other)| is_passed_over(other));
-        if let Some((other, _)) = passed_over.nth(call.plan.permits - blocked - 1) {
+        if let Some((other, _)) = passed_over.nth(call.plan.permits - blocked - 1 + unordered) {
             self.violated(format!("call {id} was served before call {other} of its runtime"));
         }
     }
