@@ -80,3 +80,25 @@ async fn a_damaged_version_file_fails_connect_until_it_is_deleted() {
     fs::remove_file(path).unwrap();
     assert!(connect(&directory).await.lock("k").try_acquire().await.unwrap().is_none());
 }
+
+#[tokio::test]
+async fn work_is_recorded_after_a_cleaner_has_removed_the_empty_directories() {
+    let directory = TempDir::new();
+    let locks = connect(&directory).await;
+    for name in ["records", "staging"] {
+        std::fs::remove_dir(directory.locks().join(name)).unwrap();
+    }
+    locks.lock("k").once(LONG).acquire().await.unwrap().release().await.unwrap();
+    let again = locks.lock("k").once(LONG).acquire().await;
+    assert!(matches!(again, Err(distlock::LockError::AlreadyDone { .. })), "{again:?}");
+}
+
+#[tokio::test]
+async fn a_dangling_link_is_named_by_connect_and_by_a_diagnosis() {
+    let directory = TempDir::new();
+    std::os::unix::fs::symlink(directory.path().join("unmounted"), directory.locks()).unwrap();
+    let error = super::builder(&directory).connect().await.unwrap_err();
+    assert!(error.to_string().contains("is a symbolic link"), "{error}");
+    let checks = super::builder(&directory).build().unwrap().diagnose().await.servers.remove(0).checks;
+    assert!(checks[0].finding.contains("is a symbolic link"), "{checks:?}");
+}

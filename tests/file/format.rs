@@ -50,6 +50,7 @@ pub(crate) fn bytes(hex: &str) -> Vec<u8> {
 pub(super) fn install(directory: &TempDir, name: &str, contents: &[u8]) -> PathBuf {
     let path = directory.locks().join(name);
     fs::create_dir_all(path.parent().unwrap()).unwrap();
+    fs::write(directory.locks().join("distlock-version"), "1\n").unwrap();
     fs::write(&path, contents).unwrap();
     path
 }

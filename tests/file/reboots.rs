@@ -89,3 +89,26 @@ async fn an_old_file_behind_a_link_is_not_overwritten() {
     locks.lock("k").acquire().await.unwrap_err();
     assert_eq!(fs::read_to_string(other).unwrap(), "notes");
 }
+
+#[tokio::test]
+async fn a_directory_with_another_programs_shards_is_refused() {
+    let directory = TempDir::new();
+    let other = directory.locks().join(SHARD_OF_K);
+    fs::create_dir_all(other.parent().unwrap()).unwrap();
+    fs::write(&other, "another program's data").unwrap();
+    set_modified(&other, UNIX_EPOCH);
+    let error = super::builder(&directory).connect().await.unwrap_err();
+    assert!(error.to_string().contains("use a separate directory"), "{error}");
+    assert_eq!(fs::read_to_string(other).unwrap(), "another program's data");
+}
+
+#[tokio::test]
+async fn a_link_in_place_of_a_subdirectory_is_refused() {
+    let directory = TempDir::new();
+    drop(connect(&directory).await);
+    let (shards, outside) = (directory.locks().join("shards"), directory.path().join("outside"));
+    fs::rename(&shards, &outside).unwrap();
+    symlink(&outside, &shards).unwrap();
+    let error = super::builder(&directory).connect().await.unwrap_err();
+    assert!(error.to_string().contains("use a separate directory"), "{error}");
+}

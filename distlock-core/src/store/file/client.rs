@@ -59,7 +59,7 @@ impl Client {
     ) -> Result<T, StoreError> {
         let (job, response) = Job::new(shard, access, operation);
         let background = self.send(Message::Job(job))?;
-        self.response(&background, response).await
+        self.response(&background, Duration::ZERO, response).await
     }
 
     /// Runs slow file operations that need no lock, such as a sync, without delaying the worker.
@@ -67,9 +67,18 @@ impl Client {
         &self,
         operation: impl FnOnce(&Directory) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
+        self.run_unlocked_within(Duration::ZERO, operation).await
+    }
+
+    /// Like [`run_unlocked`](Self::run_unlocked), but waits for `limit` if that is longer than the usual timeout.
+    pub(super) async fn run_unlocked_within<T: Send + 'static>(
+        &self,
+        limit: Duration,
+        operation: impl FnOnce(&Directory) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, StoreError> {
         let (background, directory) =
             (background_runtime().map_err(errors::no_thread)?, Arc::clone(&self.directory));
-        self.response(&background, background.spawn_blocking(move || operation(&directory))).await
+        self.response(&background, limit, background.spawn_blocking(move || operation(&directory))).await
     }
 
     /// Completes when a queued owner should repeat its request.
@@ -88,13 +97,14 @@ impl Client {
     async fn response<T, E>(
         &self,
         background: &Handle,
+        limit: Duration,
         response: impl Future<Output = Result<Result<T, StoreError>, E>>,
     ) -> Result<T, StoreError> {
         let mut response = {
             // The caller's runtime may shut down before this future completes, and its clock may be paused.
             let _entered = background.enter();
             // The worker reports a locked shard after one timeout, with a better message.
-            LeakInChild::new(Some(Box::pin(timeout(self.response_timeout * 2, response))))
+            LeakInChild::new(Some(Box::pin(timeout(limit.max(self.response_timeout * 2), response))))
         };
         match OptionFuture::from(response.own().as_mut()).await {
             Some(Ok(Ok(result))) => result,

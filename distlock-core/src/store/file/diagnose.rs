@@ -48,7 +48,7 @@ impl Scope {
     }
 }
 
-/// Runs all checks. The only change is a temporary file, which shows whether this user can write.
+/// Runs all checks. The only changes are temporary files, which show whether this user can write.
 pub(super) fn diagnose(directory: &Directory, timeout: Duration) -> Vec<Check> {
     let broken = |subject, error: StoreError| Check::new(subject, CheckState::Broken, error.to_string());
     let access = match check_access(directory) {
@@ -89,12 +89,17 @@ fn check_access(directory: &Directory) -> Result<&'static str, StoreError> {
     directory.check_version()?;
     let (place, finding) = if directory.root.is_dir() {
         (&*directory.root, "this user can create and lock files in the directory")
+    } else if directory.root.is_symlink() {
+        return Err(errors::dangling_link(&directory.root));
     } else {
         let parent = directory.root.parent().filter(|parent| parent.is_dir());
         let parent = parent.ok_or_else(|| errors::missing_parent(&directory.root))?;
         (parent, "the directory does not exist yet, and the first lock creates it")
     };
     Staged::new(place, place, b"doctor")?.check_locking()?;
+    for subdirectory in directory.subdirectories() {
+        Staged::new(&subdirectory, place, b"doctor")?;
+    }
     Ok(finding)
 }
 

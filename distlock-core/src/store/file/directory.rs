@@ -2,13 +2,17 @@
 
 use std::{
     fs::{self, File},
-    io::{self, ErrorKind, Write},
+    io::{self, ErrorKind, Read, Write},
     path::{Path, PathBuf},
-    sync::OnceLock,
+    sync::{OnceLock, atomic::AtomicU64},
     time::Duration,
 };
 
-use super::{errors, format::VERSION, platform};
+use super::{
+    errors,
+    format::{MAGIC, VERSION},
+    platform,
+};
 use crate::{
     types::{error::StoreError, key::Key},
     util::sys,
@@ -33,6 +37,8 @@ pub(super) struct Directory {
     /// Whether the store is only used to look at locks, and so must not create the directory.
     is_observer: bool,
     is_prepared: OnceLock<()>,
+    /// The highest fencing token that this process has [reserved](super::reservations).
+    pub(super) reserved_up_to: AtomicU64,
 }
 
 /// Returns the number of the key's shard. The hash must be the same in every version.
@@ -42,7 +48,7 @@ pub(super) fn shard_of(key: &Key) -> u8 {
 
 impl Directory {
     pub(super) fn new(root: PathBuf, is_observer: bool) -> Self {
-        Self { root, is_observer, is_prepared: OnceLock::new() }
+        Self { root, is_observer, is_prepared: OnceLock::new(), reserved_up_to: AtomicU64::new(0) }
     }
 
     pub(super) fn shard(&self, shard: u8) -> PathBuf {
@@ -52,6 +58,23 @@ impl Directory {
     /// Returns the directory with the completion records of a shard's keys.
     pub(super) fn records(&self, shard: u8) -> PathBuf {
         self.root.join(RECORDS).join(format!("{shard:02x}"))
+    }
+
+    /// Creates the directory for the completion records of a shard's keys if it is missing, and returns it.
+    pub(super) fn prepare_records(&self, shard: u8) -> Result<PathBuf, StoreError> {
+        let (all, folder) = (self.root.join(RECORDS), self.records(shard));
+        // A cleaner of temporary files may have removed either while it was empty.
+        for (path, parent) in [(&all, &self.root), (&folder, &all)] {
+            if self.create_subdirectory(path)? {
+                sync(parent)?;
+            }
+        }
+        Ok(folder)
+    }
+
+    /// Returns the existing directories in which operations create files, apart from those of the records' shards.
+    pub(super) fn subdirectories(&self) -> impl Iterator<Item = PathBuf> {
+        [SHARDS, RECORDS, STAGING].into_iter().map(|name| self.root.join(name)).filter(|path| path.exists())
     }
 
     pub(super) fn record(&self, key: &Key) -> PathBuf {
@@ -95,10 +118,14 @@ impl Directory {
             // The parent may be unreadable, and most file systems sync it along with the directory.
             Ok(()) => drop(self.root.parent().map(platform::sync_directory)),
             Err(_) if self.root.is_dir() => {}
+            Err(_) if self.root.is_symlink() => return Err(errors::dangling_link(&self.root)),
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 return Err(errors::missing_parent(&self.root));
             }
             Err(error) => return Err(errors::io("create", &self.root, error)),
+        }
+        if !has_version {
+            self.check_is_unused()?;
         }
         for name in [SHARDS, RECORDS] {
             self.create_subdirectory(&self.root.join(name))?;
@@ -114,13 +141,37 @@ impl Directory {
         Ok(())
     }
 
-    /// Creates a directory inside the lock directory, and returns whether it was missing.
-    pub(super) fn create_subdirectory(&self, path: &Path) -> Result<bool, StoreError> {
-        match fs::create_dir(path).and_then(|()| platform::copy_access(&self.root, path)) {
-            Ok(()) => Ok(true),
-            Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(false),
-            Err(error) => Err(errors::io("create", path, error)),
+    /// Checks that another program does not keep its files in `shards`. After a reboot, they would be taken for
+    /// damaged shards, and overwritten.
+    fn check_is_unused(&self) -> Result<(), StoreError> {
+        for file in fs::read_dir(self.root.join(SHARDS)).into_iter().flatten().flatten() {
+            let mut start = [0; MAGIC.len()];
+            let read = File::open(file.path()).and_then(|mut file| file.read_exact(&mut start));
+            if read.is_err() || start != MAGIC {
+                return Err(errors::foreign_file(&file.path()));
+            }
         }
+        Ok(())
+    }
+
+    /// Creates a directory inside the lock directory, and returns whether it was missing.
+    ///
+    /// The directory only gets its name once it has its owner and permissions. Otherwise a process that is killed in
+    /// between would lock the other users out.
+    fn create_subdirectory(&self, path: &Path) -> Result<bool, StoreError> {
+        match fs::symlink_metadata(path) {
+            Ok(metadata) if metadata.is_dir() => return Ok(false),
+            Ok(_) => return Err(errors::foreign_file(path)),
+            Err(_) => {}
+        }
+        let staged = path.with_file_name(staged_name());
+        let created = fs::create_dir(&staged)
+            .and_then(|()| platform::copy_access(&self.root, &staged))
+            .and_then(|()| platform::rename_directory(&staged, path));
+        let Err(error) = created else { return Ok(true) };
+        let _ = fs::remove_dir(&staged);
+        // Another process may have been faster.
+        if path.is_dir() { Ok(false) } else { Err(errors::io("create", path, error)) }
     }
 
     /// Writes a file that no other process uses yet.
@@ -143,6 +194,10 @@ impl Directory {
     }
 }
 
+fn staged_name() -> String {
+    format!("{}.{STAGED}", sys::random_uuid().simple())
+}
+
 /// Makes the changes to a directory's list of files survive a power failure.
 pub(super) fn sync(directory: &Path) -> Result<(), StoreError> {
     platform::sync_directory(directory).map_err(|error| errors::io("sync", directory, error))
@@ -157,7 +212,7 @@ pub(super) struct Staged {
 impl Staged {
     /// Creates the file in `directory`, with the permissions of `root`.
     pub(super) fn new(directory: &Path, root: &Path, contents: &[u8]) -> Result<Self, StoreError> {
-        let path = directory.join(format!("{}.{STAGED}", sys::random_uuid().simple()));
+        let path = directory.join(staged_name());
         let file =
             File::create_new(&path).map_err(|error| errors::io("create a file in", directory, error))?;
         let mut staged = Self { path, file };

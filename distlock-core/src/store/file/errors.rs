@@ -54,6 +54,23 @@ pub(super) fn missing_directory(directory: &Path) -> StoreError {
     StoreError::new(StoreErrorKind::Unreachable, detail)
 }
 
+pub(super) fn dangling_link(directory: &Path) -> StoreError {
+    let detail = format!(
+        "the lock directory `{}` is a symbolic link to a directory that does not exist; create that directory, or \
+         correct the link",
+        directory.display()
+    );
+    StoreError::new(StoreErrorKind::Unfit, detail)
+}
+
+pub(super) fn foreign_file(path: &Path) -> StoreError {
+    let detail = format!(
+        "`{}` is in the way of the lock files, and distlock did not create it; use a separate directory for locks",
+        path.display()
+    );
+    StoreError::new(StoreErrorKind::Unfit, detail)
+}
+
 pub(super) fn damaged_shard(path: &Path) -> StoreError {
     damaged(
         path,

@@ -17,7 +17,7 @@ use crate::{
 pub(super) const VERSION: u64 = 1;
 
 /// Every version's files start with these bytes and their version.
-const MAGIC: [u8; 8] = *b"distlock";
+pub(super) const MAGIC: [u8; 8] = *b"distlock";
 
 /// Why a file cannot be decoded.
 #[derive(Clone, Copy)]

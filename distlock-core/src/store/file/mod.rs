@@ -142,24 +142,36 @@ impl FileStore {
     fn acquire_with(
         &self,
         key: &Key,
+        fenced: bool,
         acquire: impl FnOnce(&mut Transaction<StoredOwner>) -> Acquired + Send + 'static,
     ) -> StoreFuture<Acquired> {
-        self.execute(key, Access::Write, |state, key| {
+        let acquired = self.execute(key, Access::Write, |state, key| {
             let acquired = state.with_key(key, acquire)?;
             if matches!(acquired, Acquired::Granted { .. }) {
                 state.key(key)?.granted_at = state.now;
             }
             Ok(acquired)
+        });
+        if !fenced {
+            return acquired;
+        }
+        let client = Arc::clone(&self.0);
+        Box::pin(async move {
+            if let Some(token) = reservations::upcoming(&client.directory) {
+                client.run_unlocked(move |directory| reservations::cover(directory, token)).await?;
+            }
+            acquired.await
         })
     }
 
     /// Returns a future that awaits `change`, and syncs the key's completion record if the change returns true.
-    fn then_sync(&self, key: &Key, change: StoreFuture<bool>) -> StoreFuture<bool> {
+    /// The sync may take up to `limit`, or the usual timeout if that is longer.
+    fn then_sync(&self, key: &Key, limit: Duration, change: StoreFuture<bool>) -> StoreFuture<bool> {
         let (client, key) = (Arc::clone(&self.0), key.clone());
         Box::pin(async move {
             let has_changed = change.await?;
             if has_changed {
-                client.run_unlocked(move |directory| records::sync(directory, &key)).await?;
+                client.run_unlocked_within(limit, move |directory| records::sync(directory, &key)).await?;
             }
             Ok(has_changed)
         })
@@ -224,7 +236,7 @@ impl Store for FileStore {
 
     fn acquire(&self, key: &Key, owner: &OwnerToken, ttl: Duration, fenced: bool) -> StoreFuture<Acquired> {
         let owner = owner.into();
-        self.acquire_with(key, move |txn| txn.acquire(owner, ttl, fenced, None))
+        self.acquire_with(key, fenced, move |txn| txn.acquire(owner, ttl, fenced, None))
     }
 
     fn acquire_or_enqueue(
@@ -236,7 +248,7 @@ impl Store for FileStore {
         enqueue: Enqueue,
     ) -> StoreFuture<Acquired> {
         let (owner, waiting_since) = (owner.into(), clock::from_callers(enqueue.waiting_since));
-        self.acquire_with(key, move |txn| {
+        self.acquire_with(key, fenced, move |txn| {
             let acquired = txn.acquire_or_enqueue(Request { owner, ttl, fenced, waiting_since });
             // A watch only reads, so the request itself makes these two changes.
             txn.entry.queue.acknowledge(&owner);
@@ -281,7 +293,8 @@ impl Store for FileStore {
             let key = record_key.clone();
             let prepare =
                 move |directory: &Directory| records::Prepared::new(directory, &record_key, &record);
-            let prepared = store.0.run_unlocked(prepare).await?;
+            // A retry would start the sync again, so a slow disk gets as long as the lease lasts.
+            let prepared = store.0.run_unlocked_within(ttl, prepare).await?;
             let publish = store.execute(&key, Access::Write, move |state, key| {
                 if !state.with_key(key, |txn| txn.renew_for_completion(owner, ttl))? {
                     return Ok(false);
@@ -290,7 +303,7 @@ impl Store for FileStore {
             });
             publish.await
         };
-        self.then_sync(key, Box::pin(publish))
+        self.then_sync(key, ttl, Box::pin(publish))
     }
 
     fn done(&self, key: &Key) -> StoreFuture<Option<Done>> {
@@ -300,7 +313,7 @@ impl Store for FileStore {
     fn forget(&self, key: &Key, record: HolderId) -> StoreFuture<bool> {
         let forget =
             self.execute(key, Access::Write, move |state, key| records::forget(state.directory, key, record));
-        self.then_sync(key, forget)
+        self.then_sync(key, Duration::ZERO, forget)
     }
 
     fn inspect(&self, key: &Key) -> StoreFuture<Option<Holder>> {

@@ -1,7 +1,8 @@
 //! What differs between operating systems: permissions, syncing a directory, and identifying the boot.
 
 use std::{
-    fs,
+    fs, io,
+    path::Path,
     sync::LazyLock,
     time::{Duration, SystemTime},
 };
@@ -40,6 +41,20 @@ fn uptime() -> Option<Duration> {
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
 fn uptime() -> Option<Duration> {
     None
+}
+
+/// Renames a directory. Where the system can, this fails instead of replacing an empty directory, which another
+/// process may be about to use.
+pub(super) fn rename_directory(from: &Path, to: &Path) -> io::Result<()> {
+    #[cfg(any(target_os = "linux", target_os = "android"))]
+    {
+        use rustix::fs::{CWD, RenameFlags, renameat_with};
+        // Some file systems do not support the flag.
+        if renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE).is_ok() {
+            return Ok(());
+        }
+    }
+    if to.exists() { Err(io::ErrorKind::AlreadyExists.into()) } else { fs::rename(from, to) }
 }
 
 #[cfg(unix)]

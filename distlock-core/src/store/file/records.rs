@@ -42,10 +42,7 @@ impl Prepared {
         record: &DoneRecord<StoredOwner>,
     ) -> Result<Self, StoreError> {
         directory.prepare()?;
-        let folder = directory.records(shard_of(key));
-        if directory.create_subdirectory(&folder)? {
-            folder.parent().map_or(Ok(()), directory::sync)?;
-        }
+        let folder = directory.prepare_records(shard_of(key))?;
         let staged = directory.stage(&format::encode_record(key.as_str(), record))?;
         staged.sync()?;
         let candidates = if fastrand::usize(..SWEEP_EVERY) == 0 { files_in(&folder)? } else { Vec::new() };

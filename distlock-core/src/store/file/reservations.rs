@@ -4,11 +4,12 @@
 //! `fence-LIMIT-BOOT` is synced, whose limit is above the token. The next boot starts at the highest limit. The file
 //! has no contents, so it cannot be torn and needs no lock.
 
-use std::{fs, path::PathBuf};
+use std::{fs, path::PathBuf, sync::atomic::Ordering};
 
 use uuid::Uuid;
 
 use super::{
+    clock,
     directory::{self, Directory},
     errors, platform,
 };
@@ -17,12 +18,9 @@ use crate::types::error::StoreError;
 /// How many tokens one file reserves. Tokens are microseconds, so this is one sync per minute.
 const BATCH: u64 = 60_000_000;
 
-pub(super) struct Reservations {
-    /// The highest limit of an earlier boot.
-    pub(super) floor: u64,
-    /// The highest limit that this process has synced.
-    limit: u64,
-}
+/// How far ahead of the clock a fenced acquire reserves, in microseconds, so that its token is covered by the time
+/// that it has locked its shard.
+const AHEAD: u64 = 10_000_000;
 
 struct Reservation {
     path: PathBuf,
@@ -30,32 +28,47 @@ struct Reservation {
     is_of_this_boot: bool,
 }
 
-impl Reservations {
-    pub(super) fn read(directory: &Directory) -> Result<Self, StoreError> {
-        let earlier = list(directory)?.into_iter().filter(|reservation| !reservation.is_of_this_boot);
-        Ok(Self { floor: earlier.map(|reservation| reservation.limit).max().unwrap_or(0), limit: 0 })
-    }
+/// Returns the highest limit of an earlier boot.
+pub(super) fn floor(directory: &Directory) -> Result<u64, StoreError> {
+    Ok(floor_of(&list(directory)?))
+}
 
-    /// Reserves the tokens up to `token`. Does nothing on a system that does not identify its boots.
-    pub(super) fn cover(&mut self, directory: &Directory, token: u64) -> Result<(), StoreError> {
-        let boot = platform::boot_id();
-        if token <= self.limit || boot.is_nil() {
-            return Ok(());
-        }
-        // Rounded, so that all processes use the same file.
-        let limit = (token - token % BATCH).saturating_add(BATCH);
-        let name = directory.root.join(format!("fence-{limit}-{}", boot.simple()));
-        directory.stage(&[])?.link_unless_exists(&name)?;
-        directory::sync(&directory.root)?;
-        self.limit = limit;
-        for old in list(directory)? {
-            // Processes that start later still need the floor.
-            if old.limit < if old.is_of_this_boot { limit } else { self.floor } {
-                let _ = fs::remove_file(old.path);
-            }
-        }
-        Ok(())
+fn floor_of(all: &[Reservation]) -> u64 {
+    let earlier = all.iter().filter(|reservation| !reservation.is_of_this_boot);
+    earlier.map(|reservation| reservation.limit).max().unwrap_or(0)
+}
+
+/// Returns a token to [`cover`] before a fenced acquire locks its shard, if one is needed. Syncing while the shard is
+/// locked would hold up the renewals of other keys.
+pub(super) fn upcoming(directory: &Directory) -> Option<u64> {
+    let token = clock::to_micros(clock::now()).saturating_add(AHEAD);
+    (!is_covered(directory, token)).then_some(token)
+}
+
+/// A system that does not identify its boots has no reservations.
+fn is_covered(directory: &Directory, token: u64) -> bool {
+    token <= directory.reserved_up_to.load(Ordering::Acquire) || platform::boot_id().is_nil()
+}
+
+/// Reserves the tokens up to `token`.
+pub(super) fn cover(directory: &Directory, token: u64) -> Result<(), StoreError> {
+    if is_covered(directory, token) {
+        return Ok(());
     }
+    directory.prepare()?;
+    // Rounded, so that all processes use the same file.
+    let limit = (token - token % BATCH).saturating_add(BATCH);
+    let name = directory.root.join(format!("fence-{limit}-{}", platform::boot_id().simple()));
+    directory.stage(&[])?.link_unless_exists(&name)?;
+    directory::sync(&directory.root)?;
+    directory.reserved_up_to.fetch_max(limit, Ordering::Release);
+    let all = list(directory)?;
+    // Processes that start later still need the floor.
+    let floor = floor_of(&all);
+    for old in all.iter().filter(|old| old.limit < if old.is_of_this_boot { limit } else { floor }) {
+        let _ = fs::remove_file(&old.path);
+    }
+    Ok(())
 }
 
 fn list(directory: &Directory) -> Result<Vec<Reservation>, StoreError> {

@@ -18,8 +18,7 @@ use tokio::sync::oneshot;
 
 use super::{
     directory::Directory,
-    errors,
-    reservations::Reservations,
+    errors, reservations,
     shard::{Access, Contents, Shard},
     state::{Queued, State},
     watch::Watch,
@@ -83,8 +82,8 @@ pub(super) struct Worker {
     queued: Arc<Queued>,
     /// How long a job waits for its shard's lock.
     timeout: Duration,
-    /// Read on first use.
-    reservations: Option<Reservations>,
+    /// The lowest fencing token of this boot. Read on first use.
+    floor: Option<u64>,
     backlogs: BTreeMap<u8, Backlog>,
     watches: Vec<Watch>,
 }
@@ -97,14 +96,8 @@ impl Worker {
         timeout: Duration,
     ) -> io::Result<Sender<Message>> {
         let (sender, messages) = mpsc::channel();
-        let worker = Self {
-            directory,
-            queued,
-            timeout,
-            reservations: None,
-            backlogs: BTreeMap::new(),
-            watches: Vec::new(),
-        };
+        let worker =
+            Self { directory, queued, timeout, floor: None, backlogs: BTreeMap::new(), watches: Vec::new() };
         thread::Builder::new().name("distlock-file".to_owned()).spawn(move || worker.run(&messages))?;
         Ok(sender)
     }
@@ -172,19 +165,20 @@ impl Worker {
     fn run_batch(&mut self, number: u8, jobs: &mut VecDeque<Job>) -> Result<(), StoreError> {
         let directory = &*self.directory;
         directory.prepare()?;
-        let reservations = match &mut self.reservations {
-            Some(reservations) => reservations,
-            unread => unread.insert(Reservations::read(directory)?),
+        let floor = match self.floor {
+            Some(floor) => floor,
+            None => *self.floor.insert(reservations::floor(directory)?),
         };
         let access = jobs.iter().map(|job| job.access).max().unwrap_or(Access::Read);
         let Some((shard, old)) = Shard::try_lock(directory, number, access)? else { return Ok(()) };
-        let mut state = State::new(directory, number, &old, reservations.floor, &self.queued)?;
+        let mut state = State::new(directory, number, &old, floor, &self.queued)?;
         let replies: Vec<_> = jobs.drain(..).map(|job| (job.operation)(Ok(&mut state))).collect();
 
         let new = (access == Access::Write).then(|| state.encode());
-        let has_token = |new: &Contents| new.fence > old.fence.max(reservations.floor);
+        let has_token = |new: &Contents| new.fence > old.fence.max(floor);
         let written = match new.map(|new| (has_token(&new), new)) {
-            Some((true, new)) => reservations.cover(directory, new.fence).and_then(|()| shard.write(&new)),
+            // The acquire has normally reserved its token already, unless the counter is ahead of the clock.
+            Some((true, new)) => reservations::cover(directory, new.fence).and_then(|()| shard.write(&new)),
             Some((false, new)) if new.body != old.body => shard.write(&new),
             _ => {
                 drop(shard);
