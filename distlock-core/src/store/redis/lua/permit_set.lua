@@ -48,12 +48,9 @@ local function number_of(owner)
   return score and string.match(score, '^%d+')
 end
 
-local function is_expired(number)
-  return redis.call('ZSCORE', KEYS[SET], number) + 0 < now
-end
-
 -- Starts or restarts a lease. `...` is the score and the name of an owner to add.
 local function start_lease(number, ttl, ...)
+  ttl = ttl + 0
   redis.call('ZADD', KEYS[SET], string.format('%.0f', now + ttl * 1000), number, ...)
   -- The set must outlive the lease. With a spare second, most calls need not extend it.
   if redis.call('PTTL', KEYS[SET]) < ttl + 500 then
@@ -116,7 +113,7 @@ if action == 'renew' then
   local number, owner, ttl, placeholder = ARGV[2], ARGV[3], ARGV[4], ARGV[5]
   -- A replica rejects ZREM, so it cannot wrongly reply NOT_OWNER. After ZREM, writes succeed when the server is out of memory.
   redis.call('ZREM', KEYS[SET], '')
-  if number_of(owner) ~= number or is_expired(number) then
+  if number_of(owner) ~= number or redis.call('ZSCORE', KEYS[SET], number) + 0 < now then
     -- The release for `at_least` was sent twice.
     return placeholder and number_of(placeholder) == number and OK or NOT_OWNER
   end
@@ -139,7 +136,7 @@ if action ~= 'request' then
     owner = holder and redis.sha1hex(holder) == owner and holder or owner
   end
   local number = number_of(owner)
-  if number and not is_expired(number) then
+  if number and redis.call('ZSCORE', KEYS[SET], number) + 0 >= now then
     free(number, owner)
     if action == 'release' then
       if ARGV[5] then
@@ -233,7 +230,9 @@ while true do
   end
 
   if number then
-    free_in_set = math.max(0, free_in_set - 1)
+    if free_in_set > 0 then
+      free_in_set = free_in_set - 1
+    end
     if not (has_waiters and channel ~= '-' and hand_over(number, requester, waited)) then
       if refusal then
         redis.call('ZREM', KEYS[QUEUE], entry)

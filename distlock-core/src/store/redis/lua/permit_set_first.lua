@@ -7,7 +7,7 @@ local SET, QUEUE, FULL_MARKER, FIRST_PERMIT = 1, 2, 3, 4
 if ARGV[1] == 'release' and not KEYS[FIRST_PERMIT] and redis.call('ZCARD', KEYS[QUEUE]) == 0 then
   local score = redis.call('ZSCORE', KEYS[SET], ARGV[3])
   if score then
-    local number = string.match(score, '^%d+')
+    local number = score == ARGV[2] and score or string.match(score, '^%d+')
     redis.call('ZREM', KEYS[SET], ARGV[3])
     redis.call('ZADD', KEYS[SET], '-' .. number, number)
     return 1

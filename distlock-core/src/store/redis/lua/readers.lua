@@ -47,39 +47,7 @@ while is_open do
   redis.call('ZREM', KEYS[READERS], unpack(expired))
 end
 
--- Acquire while nobody waits ------------------------------------------------------------------------------------------
-
-local is_acquire = action == 'wait' or (action == 'queue' and not is_release)
--- The poll marker stands for other libraries, which are not in the queue.
-local is_polled = is_acquire and redis.pcall('GET', KEYS[POLL_MARKER])
-local may_skip_queue = is_acquire and (is_open or value == '') and not is_polled and not ARGV[4]
-
--- ZCARD would do, but an ACL that denies ZRANGE must fail the acquire, because the lease could not be released.
-if may_skip_queue and not redis.call('ZRANGE', KEYS[QUEUE], '0', '0')[1] then
-  local requester, ttl = string.match(ARGV[3], '^(%S+ %S+) %d+ (%d+)')
-  if not is_open then
-    -- A reader of an earlier stand-in must not become a holder again.
-    redis.call('DEL', KEYS[READERS])
-  end
-  redis.call('ZADD', KEYS[READERS], whole(now + ttl * 1000), requester)
-  local remaining_ms = ttl
-  if is_open then
-    local lock_ms = redis.call('PTTL', KEYS[LOCK])
-    if lock_ms < ttl + 0 then
-      redis.call('PEXPIRE', KEYS[LOCK], ttl)
-    else
-      remaining_ms = whole(lock_ms)
-    end
-  else
-    -- The requester has not waited, so its token starts with the current time, followed by random digits.
-    redis.call('SET', KEYS[LOCK], string.sub(requester, 1, 18) .. STAND_IN .. ' +', 'PX', ttl)
-  end
-  -- Also if the lock's expiry stays, because the set is new if the server has evicted it.
-  redis.call('PEXPIRE', KEYS[READERS], remaining_ms)
-  return OK
-end
-
--- Functions of the other paths ----------------------------------------------------------------------------------------
+-- Functions -----------------------------------------------------------------------------------------------------------
 
 -- The owner, `waited`, the TTL, `permits` and the channel of a queue entry.
 local ENTRY = '^(%S+ %S+) (%d+) (%d+) %d+ (%d+) (.+)$'
