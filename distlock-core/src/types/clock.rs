@@ -11,7 +11,7 @@ use crate::util::sys;
 
 /// A monotonic timestamp that also accounts for the time the host has spent suspended.
 ///
-/// On Linux and Android, the monotonic clock that tokio uses stops while the host is suspended, but the
+/// On Linux, Android and macOS, the monotonic clock that tokio uses stops while the host is suspended, but the
 /// server's clock keeps running. Measured with a plain [`Instant`], a lease would still look valid after a
 /// laptop had slept all night. On other systems, a `Moment` behaves like an `Instant`.
 ///
@@ -20,7 +20,7 @@ use crate::util::sys;
 #[derive(Clone, Copy, Debug)]
 pub struct Moment {
     pub(crate) at: Instant,
-    /// The total time that the host has spent suspended since boot.
+    /// A total that grows while the host is suspended. Only its differences have a meaning.
     suspended: Duration,
 }
 
@@ -71,8 +71,27 @@ fn suspended() -> Duration {
     LATEST.get().1
 }
 
+#[cfg(target_os = "macos")]
+fn suspended() -> Duration {
+    monotonic_ahead_of_instant()
+}
+
+/// Returns how far `CLOCK_MONOTONIC` is ahead of std's `Instant`, plus a constant. On macOS, only the former counts sleep.
+#[cfg(any(target_os = "macos", all(test, target_os = "linux")))]
+fn monotonic_ahead_of_instant() -> Duration {
+    use std::sync::LazyLock;
+
+    use rustix::time::{ClockId, clock_gettime};
+    /// Time synchronisation may slow `CLOCK_MONOTONIC` down, and the result must stay above zero.
+    const MARGIN: Duration = Duration::from_secs(24 * 3600);
+    static START: LazyLock<std::time::Instant> = LazyLock::new(std::time::Instant::now);
+    // The order of the readings matters as on Linux.
+    let with_sleep = Duration::try_from(clock_gettime(ClockId::Monotonic)).unwrap_or_default();
+    (MARGIN + with_sleep).saturating_sub(START.elapsed())
+}
+
 /// On other systems, std does not report time spent suspended.
-#[cfg(not(any(target_os = "linux", target_os = "android")))]
+#[cfg(not(any(target_os = "linux", target_os = "android", target_os = "macos")))]
 fn suspended() -> Duration {
     Duration::ZERO
 }
@@ -120,5 +139,15 @@ mod tests {
     fn a_host_that_is_awake_is_not_suspended() {
         let start = Moment::now();
         assert!(Moment::now().since(start) < Duration::from_secs(60));
+    }
+
+    #[test]
+    #[cfg(any(target_os = "macos", target_os = "linux"))]
+    fn time_awake_does_not_count_as_sleep_with_the_clocks_of_macos() {
+        // Preemption only makes a reading smaller, so the largest of several is the exact one.
+        let read = || (0..100).map(|_| monotonic_ahead_of_instant()).max().unwrap();
+        let before = read();
+        std::thread::sleep(Duration::from_millis(200));
+        assert!(read().abs_diff(before) < Duration::from_millis(100));
     }
 }
