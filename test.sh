@@ -95,6 +95,8 @@ install_servers() {
     install pgbouncer PgBouncer pgbouncer pgbouncer pgbouncer
     # The tests find a server's processes with `pgrep` and `ps`.
     install pgrep procps procps procps-ng proctools
+    # The file store's tests watch its system calls, and make them fail.
+    [ "$(uname)" != Linux ] || install strace strace strace strace strace
 }
 
 # run CARGO_ARGUMENTS.. [-- FILTERS..]

@@ -16,6 +16,8 @@ mod paths;
 #[cfg(target_os = "linux")]
 mod reboots;
 mod soak;
+#[cfg(target_os = "linux")]
+mod system_calls;
 mod waiters;
 
 /// The limit for anything that should happen promptly.
