@@ -47,7 +47,7 @@
 //! - `guard`: the guard and its release, the future that wraps a locked function, and reentrancy detection
 //! - `manager`: the manager, its builder, the default manager, and shutdown
 //! - `engine`: leases, their background renewal and cleanup, and the local wait queues
-//! - `store`: the `Store` trait, URLs, and the in-memory, Redis, Redlock and PostgreSQL stores
+//! - `store`: the `Store` trait, URLs, and the in-memory, file, Redis, Redlock and PostgreSQL stores
 //!
 //! The foundations:
 //! - `telemetry`: spans, log events and metrics

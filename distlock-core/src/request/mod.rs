@@ -600,10 +600,11 @@ impl LockRequest {
     ///
     /// # Fairness
     /// Waiters that share a manager and a tokio runtime are served in the order in which they were first
-    /// polled. On PostgreSQL, and on a Redis server that allows RESP3 and pub/sub, this order also holds
-    /// across runtimes and processes, except for waiters with [`fair(false)`](Self::fair). Redlock has no
-    /// wait queues. When a waiter gives up, the next waiter in its runtime inherits its place in the store's
-    /// queue. While [readers](Self::shared) hold the key, a writer keeps an inherited place for at most 2.4 s.
+    /// polled. On PostgreSQL, in the file store, and on a Redis server that allows RESP3 and pub/sub, this
+    /// order also holds across runtimes and processes, except for waiters with [`fair(false)`](Self::fair).
+    /// Redlock has no wait queues. When a waiter gives up, the next waiter in its runtime inherits its place in
+    /// the store's queue. While [readers](Self::shared) hold the key, a writer keeps an inherited place for at
+    /// most 2.4 s.
     ///
     /// # Errors
     /// - [`LockError::Busy`] if the key is still held when the wait times out. A call without `wait` also

@@ -159,8 +159,9 @@ pub use service::IdempotencyService;
 /// handler again if the server rejects the record, for example because it is out of memory. That is logged.
 ///
 /// This also applies on PostgreSQL, because the record is stored after the handler has committed. For exactly
-/// once, call a locked function that uses `commit_done`, as shown in `distlock::guide::postgres`, and give the
-/// layer the same manager. The layer then stores no response whose commit a restart or failover may have lost.
+/// once, call a locked function that uses `commit_done`, as shown in `distlock::guide::idempotency`, and give
+/// the layer the same manager. The layer then stores no response whose commit a restart or failover may have
+/// lost.
 ///
 /// **A Redis failover can lose the latest records, even if it is planned.** A retry then runs the handler
 /// again, usually without a warning, and `failover_delay` does not prevent that. Pause writes before you run
@@ -172,19 +173,8 @@ pub use service::IdempotencyService;
 /// `maxmemory-policy noeviction`.
 ///
 /// # Memory use and rate limits
-/// On Redis, a record stays in memory for the whole [`window`](Self::window). It takes about 450 bytes
-/// plus the size of the response, and the server's allocator rounds that up by as much as a quarter. A
-/// response that is not text is stored in Base64, which adds a third. `MEMORY USAGE` on Redis 7.0 with
-/// jemalloc reports these sizes for a response with one header:
-///
-/// | Response body | Record |
-/// | --- | --- |
-/// | empty | 456 bytes |
-/// | 1 KiB of text | 1,672 bytes |
-/// | 256 KiB of text | 320 KiB |
-/// | 256 KiB of binary data | 384 KiB |
-///
-/// For example, a million requests a day with 1 KiB responses need about 1.7 GB.
+/// On Redis, a record stays in memory for the whole [`window`](Self::window). `docs/benchmarks.md` in the
+/// repository has its size.
 ///
 /// Every new key creates a record, and one caller can use up the whole
 /// [`max_concurrency`](Self::max_concurrency). **Put a per-caller rate limit in front of this layer.**
