@@ -6,12 +6,12 @@
 //! - [`locks`]: semaphores, read-write locks, several keys, nested calls, spawned tasks and HTTP handlers
 //! - [`jobs`]: run-once jobs, cron, leader election and database migrations
 //! - [`idempotency`]: idempotency keys, payments, webhooks and single-flight caches
-//! - [`fencing`]: rejecting late writes
+//! - [`fencing`]: rejecting stale writes
 //! - [`testing`]: testing locked functions, with or without a server
 //! - [`migrating`]: coming from Redisson, ShedLock, Lock4j, Spring Integration, redsync or rslock
 //!
 //! # Stores
-//! - [`redis`](crate::guide::redis): server settings, URLs, TLS, ACLs, Sentinel, Cluster, Redlock and managed Redis
+//! - [`redis`]: server settings, URLs, TLS, ACLs, Sentinel, Cluster, Redlock and managed Redis
 //! - [`postgres`]: locks in PostgreSQL, preventing stale writes, and exactly once
 //! - [`file`](mod@file): locks between the processes of one machine, without a server
 //!
