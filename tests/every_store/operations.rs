@@ -1,8 +1,11 @@
 //! What operators use: inspecting, listing, force unlock and graceful shutdown.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, SystemTime},
+};
 
-use distlock::{HolderKind, HolderStream, LockError, LostReason, StoreErrorKind};
+use distlock::{HolderKind, HolderStream, LockError, LockRequest, LostReason, StoreErrorKind};
 use futures_util::future::try_join_all;
 
 use super::{LONG, TIMEOUT, await_waiters, fixture::Fixture, holder_of};
@@ -21,6 +24,31 @@ async fn inspect_reports_the_holder_and_then_the_completion_record(store: Fixtur
         assert_eq!((&*holder.key, holder.label.as_deref(), holder.kind), ("job", Some("one"), kind));
         assert!(holder.remaining.is_some_and(|left| left > lifetime / 2 && left <= lifetime), "{holder:?}");
     }
+}
+
+on_every_store!(the_time_that_a_holder_has_waited_does_not_count_as_held);
+async fn the_time_that_a_holder_has_waited_does_not_count_as_held(store: Fixture) {
+    let (one, two) = store.two_managers().await;
+    let waited = Duration::from_secs(2);
+    let take_over = async |key: &str, request: LockRequest| {
+        let held = one.lock(key).acquire().await.unwrap();
+        let waiter = tokio::spawn(request.wait(LONG).acquire());
+        await_waiters(&one, key, 1).await;
+        tokio::time::sleep(waited).await;
+        let released = SystemTime::now();
+        held.release().await.unwrap();
+        let _guard = waiter.await.unwrap().unwrap();
+        let since = one.inspect(key).await.unwrap().unwrap().since.unwrap();
+        assert!(
+            (released - waited / 2..SystemTime::now() + waited / 2).contains(&since),
+            "{key}: {since:?}, {released:?}"
+        );
+    };
+    tokio::join!(
+        take_over("plain", two.lock("plain")),
+        take_over("unfair", two.lock("unfair").fair(false)),
+        take_over("reader", two.lock("reader").shared()),
+    );
 }
 
 /// Reads all pages. A key may be listed more than once.

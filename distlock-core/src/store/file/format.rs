@@ -115,6 +115,7 @@ impl KeyState {
             writer.time(lease.expires);
             writer.number(lease.fence.map_or(0, FencingToken::value));
             writer.bytes(lease.first_reader.as_ref().map(StoredOwner::as_bytes).unwrap_or_default());
+            writer.number(lease.granted_us.unwrap_or(0));
         }
         writer.number(waiters.len() as u64);
         for waiter in waiters {
@@ -138,6 +139,7 @@ impl KeyState {
                 expires: reader.time()?,
                 fence: Some(reader.number()?).filter(|fence| *fence > 0).map(FencingToken::new),
                 first_reader: StoredOwner::parse(reader.bytes()?),
+                granted_us: Some(reader.number()?).filter(|micros| *micros > 0),
                 is_handed_over: false,
             });
         }

@@ -7,7 +7,7 @@ use tokio::{sync::Notify, time::Instant};
 use super::{
     leases::{FreePermits, Lease, Leases},
     owner::Owner,
-    queue::{ENTRY_TTL, Queue, Request},
+    queue::{ENTRY_TTL, Queue, Request, Waiter},
 };
 use crate::{
     store::{Acquired, Done, HandOver, Hint, HintFuture, cache::SweptMap},
@@ -277,9 +277,13 @@ impl<O: Owner> Transaction<'_, O> {
         if let Some(fence) = fence {
             self.fences.raise(fence);
         }
-        let first_reader = self.lease(0).and_then(|lease| lease.first_reader).unwrap_or(owner);
+        let (first_reader, granted_us) = match self.lease(0).filter(|_| self.key.is_shared()) {
+            Some(reader) => (reader.first_reader, reader.granted_us),
+            None => (None, self.has_waited(&owner).then(|| self.fences.clock.micros())),
+        };
         self.entry.leases.insert(Lease {
-            first_reader: self.key.is_shared().then_some(first_reader),
+            first_reader: self.key.is_shared().then_some(first_reader.unwrap_or(owner)),
+            granted_us,
             permit,
             owner,
             expires: self.now + ttl,
@@ -287,6 +291,12 @@ impl<O: Owner> Transaction<'_, O> {
             is_handed_over: false,
         });
         self.leave_queue(owner);
+    }
+
+    /// Returns whether the owner has been queued for long enough to show in a holder's time.
+    fn has_waited(&self, owner: &O) -> bool {
+        let waited = |waiter: &Waiter<O>| self.now.saturating_duration_since(waiter.request.waiting_since);
+        self.entry.queue.get(owner).is_some_and(|waiter| waited(waiter) >= Duration::from_millis(1))
     }
 
     pub(in crate::store) fn renew(&mut self, owner: O, ttl: Duration) -> bool {

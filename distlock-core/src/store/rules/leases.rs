@@ -1,6 +1,11 @@
 //! The leases of one key: one for each held permit, or for each reader.
 
-use std::{collections::BTreeMap, mem, ops::Range};
+use std::{
+    collections::BTreeMap,
+    mem,
+    ops::Range,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use tokio::time::Instant;
 
@@ -19,6 +24,9 @@ pub(in crate::store) struct Lease<O> {
     pub(in crate::store) fence: Option<FencingToken>,
     /// For a reader's lease, the reader that was first. It identifies the readers as one holder.
     pub(in crate::store) first_reader: Option<O>,
+    /// When the lease was granted, in microseconds since 1970. `None` if the owner did not wait, because its token
+    /// then has the time. Readers all have the first reader's value.
+    pub(in crate::store) granted_us: Option<u64>,
     /// Whether the lease was granted through a hint, which the owner may have missed.
     pub(in crate::store) is_handed_over: bool,
 }
@@ -26,10 +34,14 @@ pub(in crate::store) struct Lease<O> {
 impl<O: Owner> Lease<O> {
     /// Returns the lease's holder, without its remaining time.
     pub(in crate::store) fn holder(&self, key: &str) -> Holder {
-        match &self.first_reader {
+        let mut holder = match &self.first_reader {
             Some(first) => Holder::of_readers(key, first.id(), first.since()),
             None => self.owner.holder(key),
+        };
+        if let Some(granted_us) = self.granted_us {
+            holder.since = UNIX_EPOCH.checked_add(Duration::from_millis(granted_us / 1000));
         }
+        holder
     }
 }
 
