@@ -1,12 +1,17 @@
 //! Formats a server URL for messages and titles, without its credentials.
 
+use std::path;
+
 /// Returns the servers and the database that `url` refers to. `variable` reads an environment variable.
 pub(crate) fn server_name(url: &str, variable: impl Fn(&str) -> Option<String>) -> String {
     if let Some((_, rest)) =
         url.trim().split_once(':').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("file"))
     {
         // A path has no login, and may contain `@`.
-        return rest.strip_prefix("//").unwrap_or(rest).split('?').next().unwrap_or_default().to_owned();
+        let path = rest.strip_prefix("//").unwrap_or(rest).split('?').next().unwrap_or_default();
+        // A relative path is another directory for a process that was started elsewhere.
+        let resolved = path::absolute(path).ok().filter(|_| !path.starts_with('/'));
+        return resolved.map_or_else(|| path.to_owned(), |path| path.display().to_string());
     }
     let (scheme, rest) = url.trim().split_once("://").unwrap_or_default();
     let rest = without_login(rest);
@@ -71,7 +76,7 @@ mod tests {
             ("unix:///run/redis.sock", "/run/redis.sock"),
             ("memory://", "memory"),
             ("file:///home/a@b/locks?namespace=shop", "/home/a@b/locks"),
-            ("file:locks", "locks"),
+            ("file:locks", &std::env::current_dir().unwrap().join("locks").display().to_string()),
             ("postgres://app:secret@db:6432/shop?sslmode=require", "db:6432/shop"),
             ("postgres://app:se?cr@et@db/shop", "db/shop"),
             ("postgres://app:se@cr?et@db?namespace=shop", "db"),
