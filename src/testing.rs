@@ -5,10 +5,9 @@
 //!
 //! Enable the feature for tests only, together with tokio's `test-util` for a paused clock:
 //!
-//! ```toml
-//! [dev-dependencies]
-//! distlock = { path = "../distlock", features = ["testing"] }
-//! tokio = { version = "1", features = ["macros", "rt", "test-util"] }
+//! ```sh
+//! cargo add --dev distlock --git <the repository's URL> --features testing
+//! cargo add --dev tokio --features macros,rt,test-util
 //! ```
 //!
 //! Give the manager to the code under test the same way as in production: in a handler's state, through

@@ -65,8 +65,8 @@ fn advice_for_other_format(text: &str) -> Option<&'static str> {
 /// Returns the message for a URL part that needs a disabled Cargo feature.
 pub(super) fn needs_feature(part: &str, feature: &str) -> String {
     format!(
-        "`{part}` requires the `{feature}` feature; enable it in Cargo.toml: distlock = {{ version = \
-         \"..\", features = [\"{feature}\"] }}"
+        "`{part}` requires the `{feature}` feature; add features = [\"{feature}\"] to distlock in \
+         Cargo.toml, or run `cargo add distlock --features {feature}`"
     )
 }
 
