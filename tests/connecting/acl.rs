@@ -313,6 +313,11 @@ fn rights_of_waiters() -> impl Iterator<Item = String> {
     rules(ONE_SERVER).into_iter().filter(move |rule| rule.starts_with('+') && !needed.contains(&&**rule))
 }
 
+/// Starting a server blocks the test's thread, so all servers start before any connection can time out.
+fn a_server_for_each_right() -> Vec<(String, RedisServer)> {
+    rights_of_waiters().map(|right| (right, RedisServer::start())).collect()
+}
+
 /// Each manager takes the key some times, beside the others. None loses its lock, and the key is free at the end.
 async fn take_turns(turns: u32, managers: &[LockManager], server: &RedisServer) {
     let is_held = AtomicBool::new(false);
@@ -337,8 +342,7 @@ async fn four_processes(server: &RedisServer) -> Vec<LockManager> {
 
 #[tokio::test]
 async fn without_a_right_of_wait_queues_waiters_take_turns_by_polling() {
-    let without = async |missing: String| {
-        let server = RedisServer::start();
+    let without = async |(missing, server): (String, RedisServer)| {
         let mut rules = rules(ONE_SERVER);
         rules.retain(|rule| *rule != missing);
         allow(&server, &rules).await;
@@ -349,13 +353,12 @@ async fn without_a_right_of_wait_queues_waiters_take_turns_by_polling() {
         assert!(server.calls(&["zadd"]).await <= joined + 6, "{missing}: waiters have joined a queue");
         take_turns(10, &managers, &server).await;
     };
-    join_all(rights_of_waiters().map(without)).await;
+    join_all(a_server_for_each_right().into_iter().map(without)).await;
 }
 
 #[tokio::test]
 async fn a_right_of_wait_queues_that_is_taken_away_costs_nobody_the_lock() {
-    let without = async |missing: String| {
-        let server = RedisServer::start();
+    let without = async |(missing, server): (String, RedisServer)| {
         allow(&server, &rules(ONE_SERVER)).await;
         let managers = four_processes(&server).await;
         take_turns(10, &managers, &server).await;
@@ -363,7 +366,7 @@ async fn a_right_of_wait_queues_that_is_taken_away_costs_nobody_the_lock() {
         // A release that is not allowed to look at the queue leaves the key free until a waiter asks.
         take_turns(1, &managers, &server).await;
     };
-    join_all(rights_of_waiters().map(without)).await;
+    join_all(a_server_for_each_right().into_iter().map(without)).await;
 }
 
 #[tokio::test]

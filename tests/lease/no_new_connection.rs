@@ -22,8 +22,10 @@ async fn outlives_its_ttl(guard: LockGuard) {
 
 #[tokio::test]
 async fn a_lock_survives_a_full_server_and_a_changed_password() {
-    join_all([["maxclients", "1"], ["requirepass", "rotated"]].map(async |[setting, value]| {
-        let server = RedisServer::start();
+    // Starting a server blocks the test's thread, so both start before a connection can time out.
+    let cases =
+        [["maxclients", "1"], ["requirepass", "rotated"]].map(|change| (change, RedisServer::start()));
+    join_all(cases.map(async |([setting, value], server)| {
         let guard = acquire(server.url()).await;
         server.command::<()>(&["CONFIG", "SET", setting, value]).await;
         outlives_its_ttl(guard).await;
