@@ -81,8 +81,10 @@ async fn a_quorum_of_memory_stores_keeps_the_contract() {
 #[tokio::test]
 async fn a_quorum_of_redis_servers_keeps_the_contract() {
     let servers = [(); 3].map(|()| RedisServer::start());
-    let store =
-        quorum_of(servers.iter().map(|server| Box::new(RedisStore::open(&server.url()).unwrap()) as _));
+    // The contract sends 512 renewals to each node at once, and does not limit how long one thread takes for them.
+    let open =
+        |server: &RedisServer| RedisStore::open(&format!("{}?response_timeout=10s", server.url())).unwrap();
+    let store = quorum_of(servers.iter().map(|server| Box::new(open(server)) as _));
     // Opens the connections. Without them, a renewal of a node may come before the acquire that it follows.
     let owner = Owner::of(&store);
     assert_eq!(owner.acquire("warm", TTL).await, GRANTED);
