@@ -28,26 +28,33 @@ pub(super) fn violations(record: &Record, load: Load, at_peace: u64) -> Vec<Stri
             found.push(format!("nobody got key {key} after the faults"));
         }
     }
-    // Without these events, the checks above would pass without checking anything.
-    if !record.counts.contains_key(SEVERAL_KEYS) {
-        found.push("nobody got several keys".to_owned());
+    if !load.is_quorum && !record.readers.iter().any(|reader| reader.from > at_peace) {
+        found.push("no reader got its key after the faults".to_owned());
     }
-    for key in [load.once_key(), load.replay_key()].into_iter().filter(|_| !load.is_quorum) {
-        if !record.skips.iter().any(|skip| skip.key == key) {
-            found.push(format!("nobody found a completion record for key {key}"));
-        }
-    }
-    if !load.is_quorum {
-        if !record.readers.iter().any(|reader| reader.from > at_peace) {
-            found.push("no reader got its key after the faults".to_owned());
-        }
-        let mut readers: Vec<_> = record.readers.iter().filter(|reader| reader.from < reader.to).collect();
-        readers.sort_unstable_by_key(|reader| reader.from);
-        if !readers.windows(2).any(|pair| pair[0].overlaps(pair[1])) {
-            found.push("no two readers ever held their key together".to_owned());
-        }
-    }
+    found.extend(missing_events(record, load));
     found
+}
+
+/// Returns the events that the record lacks. Without them, some checks would pass without checking anything.
+pub(super) fn missing_events(record: &Record, load: Load) -> Vec<String> {
+    let mut missing = Vec::new();
+    if !record.counts.contains_key(SEVERAL_KEYS) {
+        missing.push("nobody got several keys".to_owned());
+    }
+    if load.is_quorum {
+        return missing;
+    }
+    for key in [load.once_key(), load.replay_key()] {
+        if !record.skips.iter().any(|skip| skip.key == key) {
+            missing.push(format!("nobody found a completion record for key {key}"));
+        }
+    }
+    let mut readers: Vec<_> = record.readers.iter().filter(|reader| reader.from < reader.to).collect();
+    readers.sort_unstable_by_key(|reader| reader.from);
+    if !readers.windows(2).any(|pair| pair[0].overlaps(pair[1])) {
+        missing.push("no two readers ever held their key together".to_owned());
+    }
+    missing
 }
 
 /// A server that loses the semaphore's key loses all of its permits.

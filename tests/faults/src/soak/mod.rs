@@ -170,6 +170,8 @@ impl Soak<'_> {
         }
         let at_peace = now();
         sleep(PEACE).await;
+        self.wait_for_missing_events().await?;
+
         let ending = Instant::now();
         let mut broken = Vec::new();
         for mut worker in workers {
@@ -204,6 +206,15 @@ impl Soak<'_> {
         println!("  {:<40} {:6}", "promises broken", broken.len());
         broken.iter().take(20).for_each(|what| println!("    {what}"));
         Ok(broken.is_empty())
+    }
+
+    /// The number of calls in a given time depends on the host, so a slow host needs longer for the rarer events.
+    async fn wait_for_missing_events(&self) -> io::Result<()> {
+        let deadline = Instant::now() + Duration::from_secs(30);
+        while !checks::missing_events(&self.log.read(0)?, self.load).is_empty() && Instant::now() < deadline {
+            sleep(Duration::from_millis(200)).await;
+        }
+        Ok(())
     }
 }
 
