@@ -64,7 +64,8 @@ async fn a_server_that_hangs_for_less_than_the_validity_does_not_end_the_body() 
 async fn a_renewal_answered_after_the_lease_does_not_revive_it() {
     let server = RedisServer::start();
     let proxy = Proxy::to(server.port()).await;
-    let locks = LockManager::connect(proxy.url()).await.unwrap();
+    // The response is held back for the last second of the lease, which would race with the default timeout.
+    let locks = LockManager::connect(format!("{}?response_timeout=10s", proxy.url())).await.unwrap();
     let ttl = Duration::from_secs(2);
     let guard = locks.lock("job").ttl(ttl).renew(false).acquire().await.unwrap();
     // Loads the script into the server.
