@@ -100,7 +100,7 @@ install_servers() {
 }
 
 # run CARGO_ARGUMENTS.. [-- FILTERS..]
-# Builds the selected tests, and runs their binaries side by side.
+# Builds the selected tests, and runs them side by side.
 run() {
     if cargo nextest --version >/dev/null 2>&1; then
         cargo nextest run "${packages[@]}" --no-fail-fast --test-threads "$side_by_side" --status-level slow "$@"
@@ -111,18 +111,32 @@ run() {
         targets+=("$1")
         shift
     done
-    # Without nextest each binary runs its own tests side by side. They all run, and the failed ones print.
+    [ $# = 0 ] || shift
+    # As with nextest, each test gets its own process. A process has one thread for renewals, and a test with thousands of
+    # leases would delay the renewals of the other tests.
+    local -x LD_LIBRARY_PATH
+    LD_LIBRARY_PATH=$(rustc --print target-libdir)
     cargo test "${packages[@]}" --no-run --message-format json-render-diagnostics ${targets[@]+"${targets[@]}"} |
-        sed -nE 's|.*"manifest_path":"([^"]+)/Cargo.toml".*"test":true},"features".*"executable":"([^"]+)".*|\1 \2|p' |
-        FILTERS="${*:2}" RUST_TEST_THREADS=$((side_by_side / 2)) LD_LIBRARY_PATH="$(rustc --print target-libdir)" \
-            xargs -P 3 -L 1 bash -c '
+        list_tests "$@" |
+        xargs -0 -r -n 3 -P "$side_by_side" bash -c '
             cd "$1"
-            if output=$("$2" $FILTERS 2>&1); then
-                echo "passed: ${2##*/}"
-            else
-                printf "%s\n" "FAILED: $2" "$output"
+            if ! output=$("$2" --exact "$3" 2>&1); then
+                printf "%s\n" "FAILED: $3" "$output"
                 exit 1
-            fi' run
+            fi
+            [[ $output = *" 1 ignored;"* ]] || echo "passed: $3"' run
+}
+
+# list_tests FILTERS..
+# Reads cargo's JSON messages. Prints the package directory, the binary and the name of each test, separated by NULs.
+list_tests() {
+    local directory binary name
+    sed -nE 's/.*"manifest_path":"([^"]+)\/Cargo.toml".*"test":true},"features".*"executable":"([^"]+)".*/\1|\2/p' |
+        while IFS='|' read -r directory binary; do
+            "$binary" --list --format terse "$@" | while read -r name; do
+                printf '%s\0' "$directory" "$binary" "${name%: test}"
+            done || exit
+        done
 }
 
 quick() {
