@@ -11,7 +11,7 @@ use super::{
 const VERSION_1: &str = include_str!("../../distlock-core/src/store/postgres/schema/version_1.sql");
 const TABLES: &str = include_str!("../../distlock-core/src/store/postgres/schema/tables.sql");
 
-/// A change of version 1 would never reach the databases that have it. Change `routines.sql` instead.
+/// A change of version 1 would never reach the databases that have it. Change the current routines instead.
 #[tokio::test]
 async fn the_statements_of_version_1_have_not_changed() {
     let lines = PostgresStore::SCHEMA.lines().map(str::trim);

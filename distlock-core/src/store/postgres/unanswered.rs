@@ -18,7 +18,7 @@ use crate::{
     util::sync::Mutex,
 };
 
-/// The largest semaphore for which the server always reads every permit. `schema/routines.sql` has the same number.
+/// The largest semaphore for which the server always reads every permit. `schema/rules.sql` has the same number.
 const MAX_SMALL_PERMITS: usize = 64;
 
 /// How long an owner that is never released is remembered after its latest acquire. A call repeats its acquire within

@@ -2,7 +2,8 @@
 //!
 //! - `tables.sql` has the tables, which never change.
 //! - `public.sql` has the functions for applications, and `view.sql` has the `holders` view.
-//! - `routines.sql` has the private routines, and all of the locking logic.
+//! - `rules.sql`, `inspection.sql`, `records.sql` and `batches.sql` have the private routines, and all of the locking
+//!   logic.
 //! - `owner.sql` creates the schema for the database's owner.
 //! - `repair.sql` adds the constraints that an interrupted restore has left out.
 //! - `privileges.sql` gives new objects the owner and the grants of the existing ones.
@@ -93,7 +94,13 @@ EXECUTE $shared$
     "\n",
     include_str!("public.sql"),
     "\n$shared$; END IF; END $unless_newer$;\n\n",
-    include_str!("routines.sql"),
+    include_str!("rules.sql"),
+    "\n",
+    include_str!("inspection.sql"),
+    "\n",
+    include_str!("records.sql"),
+    "\n",
+    include_str!("batches.sql"),
     "\n",
     include_str!("view.sql"),
     "\n",
