@@ -146,3 +146,47 @@ fn a_failed_notification_is_reported_and_fails_no_release() {
     let [event] = &recorder.events(FAILED)[..] else { panic!("one event") };
     assert_eq!(event.level, Level::WARN);
 }
+
+const BEFORE_COMMIT: &str =
+    "recorded the work as completed while its transaction is open and can still roll back; use `commit_done`";
+
+#[test]
+fn a_record_is_reported_if_its_checked_transaction_is_still_open() {
+    let (recorder, _guard) = Recorder::start();
+    let server = PostgresServer::start();
+    run(async {
+        let (locks, mut client) = (LockManager::connect(server.url()).await.unwrap(), server.client().await);
+        for (way, warnings) in
+            [("commit", 1), ("check", 1), ("ticket", 1), ("callee", 1), ("commit_done", 0), ("no check", 0)]
+        {
+            let lock = locks.lock(way).once(Duration::from_secs(600)).acquire().await.unwrap();
+            let mut outer = client.transaction().await.unwrap();
+            match way {
+                "commit" => lock.commit(outer.transaction().await.unwrap()).await.unwrap(),
+                "check" => lock.check(&mut outer).await.unwrap(),
+                "ticket" => drop(outer.query("SELECT distlock.check($1)", &[&lock.ticket()]).await.unwrap()),
+                "callee" => {
+                    let callee =
+                        async { locks.lock("inner").acquire().await.unwrap().check(&mut outer).await };
+                    lock.run(callee).await.unwrap().unwrap();
+                }
+                "commit_done" => lock.commit_done(outer.transaction().await.unwrap(), ()).await.unwrap(),
+                _ => {}
+            }
+            lock.release().await.unwrap();
+            let events = recorder.events(BEFORE_COMMIT);
+            assert_eq!(events.len(), warnings, "{way}");
+            assert!(events.iter().all(|event| event.level == Level::WARN && event.field("key") == way));
+            assert!(!recorder.has(NO_RECORD), "{way}");
+            recorder.take();
+
+            outer.commit().await.unwrap();
+            assert!(locks.forget(way).await.unwrap(), "{way} has no record");
+        }
+
+        let lock = locks.lock("committed").once(Duration::from_secs(600)).acquire().await.unwrap();
+        lock.commit(client.transaction().await.unwrap()).await.unwrap();
+        lock.release().await.unwrap();
+        assert!(!recorder.has(BEFORE_COMMIT));
+    });
+}

@@ -2,8 +2,10 @@
 
 use axum::{Router, body::Body, extract::State, http::Request, routing::post};
 use distlock::{LockError, LockManager, LostReason, distributed_lock};
+use futures_util::FutureExt;
 use serde::{Deserialize, Serialize};
 use sqlx::{Acquire, PgConnection, PgPool};
+use test_support::{PostgresServer, Proxy};
 use tokio::sync::Mutex;
 use tokio_postgres::IsolationLevel;
 use tower::ServiceExt;
@@ -185,6 +187,101 @@ async fn a_transaction_with_an_ignored_error_fails_and_is_not_recorded() {
     assert_eq!(sqlstate(lock.commit_done(tx, ()).await), "25P02");
     lock.release().await.unwrap();
     assert_eq!(db.count("distlock.completions").await, 0);
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Method {
+    Check,
+    Commit,
+    CommitDone,
+}
+
+#[distributed_lock(key = "payment", locks = locks, once = "1h", guard = lock)]
+async fn cancel_a_savepoint(
+    locks: &LockManager,
+    connection: &mut PgConnection,
+    method: Method,
+) -> Result<(), Error> {
+    let mut tx = connection.begin().await?;
+    insert(&mut tx, "").await?;
+    // As in a slow optional step under a timeout. The next step's `begin` waits for it, and is cancelled too.
+    assert!(sqlx::raw_sql("SELECT pg_sleep(0.2)").execute(&mut *tx).now_or_never().is_none());
+    assert!(tx.begin().now_or_never().is_none());
+    match method {
+        Method::Check => Ok(lock.check(&mut tx).await?),
+        Method::Commit => Ok(lock.commit(tx).await?),
+        Method::CommitDone => Ok(lock.commit_done(tx, ()).await?),
+    }
+}
+
+#[tokio::test]
+async fn a_transaction_that_sqlx_has_silently_rolled_back_is_an_error() {
+    let db = Database::start().await;
+    for method in [Method::Check, Method::Commit, Method::CommitDone] {
+        let paid = cancel_a_savepoint(&db.locks, &mut connect(&db.server.url()).await, method).await;
+        assert!(
+            matches!(&paid, Err(Error::Sqlx(error)) if error.to_string().contains("rolled back")),
+            "{paid:?}"
+        );
+        assert_eq!((db.count("writes").await, db.count("distlock.completions").await), (0, 0), "{method:?}");
+    }
+}
+
+/// What happens to the reply to `COMMIT`.
+#[derive(Debug, Clone, Copy)]
+enum Reply {
+    Arrives,
+    IsLost,
+    IsNotAwaited,
+}
+
+/// Commits `Some(7)`, and then returns `None`.
+#[distributed_lock(key = "payment:{reply:?}", locks = db.locks, once = "1h", replay, guard = lock)]
+async fn return_a_fallback(db: &Database, reply: Reply) -> Result<Option<i32>, Error> {
+    let proxy = Proxy::to(db.server.port()).await;
+    let mut connection = connect(&PostgresServer::url_at(proxy.port())).await;
+    let mut tx = connection.begin().await?;
+    insert(&mut tx, "").await?;
+    let writes = db.count("writes").await;
+    db.execute("SELECT pg_advisory_lock(7)").await;
+    let interfere = async {
+        db.wait_for_count("pg_locks WHERE locktype = 'advisory' AND NOT granted", 1).await;
+        proxy.let_replies_flow(matches!(reply, Reply::Arrives));
+        db.execute("SELECT pg_advisory_unlock(7)").await;
+        db.wait_for_count("writes", writes + 1).await;
+        if let Reply::IsLost = reply {
+            proxy.cut();
+        }
+    };
+    let commit = lock.commit_done(tx, Some(7));
+    match reply {
+        Reply::Arrives => assert!(tokio::join!(commit, interfere).0.is_ok()),
+        Reply::IsLost => assert!(tokio::join!(commit, interfere).0.is_err()),
+        Reply::IsNotAwaited => tokio::select! {
+            committed = commit => panic!("{committed:?}"),
+            () = interfere => {}
+        },
+    }
+    Ok(None)
+}
+
+#[tokio::test]
+async fn the_return_value_only_replaces_the_record_after_a_successful_commit_done() {
+    let db = Database::start().await;
+    db.execute(
+        "CREATE FUNCTION pause() RETURNS trigger LANGUAGE plpgsql
+        AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(7); RETURN NULL; END';
+        CREATE CONSTRAINT TRIGGER at_commit AFTER INSERT ON writes INITIALLY DEFERRED
+        FOR EACH ROW EXECUTE FUNCTION pause()",
+    )
+    .await;
+    for (reply, replayed) in
+        [(Reply::Arrives, None), (Reply::IsLost, Some(7)), (Reply::IsNotAwaited, Some(7))]
+    {
+        assert_eq!(Box::pin(return_a_fallback(&db, reply)).await.unwrap(), None);
+        assert_eq!(Box::pin(return_a_fallback(&db, reply)).await.unwrap(), replayed, "{reply:?}");
+    }
+    assert_eq!(db.count("writes").await, 3);
 }
 
 #[distributed_lock(key = "account", locks = locks, guard = lock)]

@@ -1,10 +1,15 @@
-//! A ticket covers every lock that its function runs under, and no other.
+//! A check covers every lock that its guard or its own code runs under, and no other.
 
 use std::{sync::Arc, time::Duration};
 
-use distlock::{LockError, LockGuard, LockManager, distributed_lock};
+use distlock::{LockError, LockGuard, LockManager, OnLost, distributed_lock};
+use tokio_postgres::{Client, IsolationLevel, Transaction};
 
-use super::database::{Database, READ_COMMITTED, is_busy};
+use super::{
+    LONG,
+    commit::Error,
+    database::{Database, LOST, READ_COMMITTED, is_busy, sqlstate},
+};
 
 /// Returns the keys whose leases a transaction locks when it checks the ticket.
 async fn covered(db: &Database, ticket: &str) -> Vec<String> {
@@ -49,13 +54,15 @@ async fn callee(db: &Database, lock: &LockGuard) -> Result<Vec<String>, LockErro
 #[distributed_lock(key = "caller", locks = db.locks, guard = lock)]
 async fn caller(db: &Database) -> Result<LockGuard, LockError> {
     let by_hand = db.acquire("by hand").await;
-    assert_eq!(callee(db, lock).await?, ["caller"]);
-    assert_eq!(callee(db, &by_hand).await?, ["by hand", "caller"]);
+    assert_eq!(callee(db, lock).await?, ["callee", "caller"]);
+    assert_eq!(callee(db, &by_hand).await?, ["by hand", "callee", "caller"]);
+    assert_eq!(by_hand.run(async { covered(db, &lock.ticket()).await }).await?, ["by hand", "caller"]);
+    assert_eq!(covered(db, &lock.ticket()).await, ["caller"]);
     Ok(by_hand)
 }
 
 #[tokio::test]
-async fn a_ticket_covers_no_callee_no_other_guard_and_no_caller_that_has_returned() {
+async fn a_ticket_covers_a_callee_or_another_guard_only_while_it_encloses_the_call() {
     let db = Database::start().await;
     let by_hand = caller(&db).await.unwrap();
     assert_eq!(covered(&db, &by_hand.ticket()).await, ["by hand"]);
@@ -95,4 +102,108 @@ async fn a_checked_transaction_keeps_a_callers_key_with_the_timeout_of_its_own_g
     assert!(is_busy(&db.locks, "caller").await);
     let timeout = transaction.0.query_one("SHOW idle_in_transaction_session_timeout", &[]).await.unwrap();
     assert_eq!(timeout.get::<_, &str>(0), "10min");
+}
+
+#[distributed_lock(key = "detached", locks = db.locks, detach)]
+async fn detached_callee(db: Arc<Database>, lock: Arc<LockGuard>) -> Result<Vec<String>, LockError> {
+    Ok(covered(&db, &lock.ticket()).await)
+}
+
+#[tokio::test]
+async fn detach_and_spawn_hide_the_locks_around_a_guard_that_is_passed_on() {
+    let db = Arc::new(Database::start().await);
+    let (lock, around) = (Arc::new(db.acquire("own").await), db.acquire("around").await);
+    let keys = around.run(detached_callee(Arc::clone(&db), Arc::clone(&lock))).await;
+    assert_eq!(keys.unwrap().unwrap(), ["detached", "own"]);
+    let passed = Arc::clone(&lock);
+    let ticket = around.run(async { tokio::spawn(async move { passed.ticket() }).await }).await;
+    assert_eq!(covered(&db, &ticket.unwrap().unwrap()).await, ["own"]);
+}
+
+/// How a payment takes the lock of an account that it has looked up.
+#[derive(Debug, Clone, Copy)]
+enum Form {
+    Callee,
+    Run,
+    /// The commit's future is created first, and then passed to `run`.
+    RunOfCommit,
+}
+
+#[distributed_lock(key = "payment:{form:?}", locks = db.locks, once = "1h", guard = lock)]
+async fn pay(db: &Database, client: &mut Client, form: Form, is_stale: bool) -> Result<(), Error> {
+    let tx = client.transaction().await?;
+    tx.batch_execute("INSERT INTO writes DEFAULT VALUES").await?;
+    let stall = async {
+        if is_stale {
+            db.break_lock("account").await;
+        }
+    };
+    if let Form::Callee = form {
+        return credit(db, lock, tx, stall).await;
+    }
+    let account = db.locks.lock("account").wait(LONG).acquire().await?;
+    stall.await;
+    match form {
+        Form::Run => Ok(account.run(async { lock.commit_done(tx, ()).await }).await??),
+        _ => Ok(account.run(lock.commit_done(tx, ())).await??),
+    }
+}
+
+#[distributed_lock(key = "account", locks = db.locks, wait = "1m")]
+async fn credit(
+    db: &Database,
+    lock: &LockGuard,
+    tx: Transaction<'_>,
+    before: impl Future<Output = ()>,
+) -> Result<(), Error> {
+    before.await;
+    Ok(lock.commit_done(tx, ()).await?)
+}
+
+#[tokio::test]
+async fn a_payment_cannot_commit_after_it_has_lost_the_lock_that_it_took_inside() {
+    let db = Database::start().await;
+    let mut client = db.server.client().await;
+    for (payments, form) in (0..).zip([Form::Callee, Form::Run, Form::RunOfCommit]) {
+        let stale = Box::pin(pay(&db, &mut client, form, true)).await;
+        assert!(
+            matches!(&stale, Err(Error::Lock(LockError::Lost { key, .. })) if key == "account"),
+            "{stale:?}"
+        );
+        assert_eq!((db.count("writes").await, db.count("distlock.completions").await), (payments, payments));
+        Box::pin(pay(&db, &mut client, form, false)).await.unwrap();
+        assert_eq!(db.count("distlock.completions").await, payments + 1, "{form:?}");
+    }
+}
+
+async fn take_snapshot(client: &mut Client, level: IsolationLevel) -> Transaction<'_> {
+    let tx = client.build_transaction().isolation_level(level).start().await.unwrap();
+    tx.batch_execute("INSERT INTO writes DEFAULT VALUES").await.unwrap();
+    tx
+}
+
+#[tokio::test]
+async fn an_enclosing_lock_is_only_skipped_if_the_snapshot_cannot_see_it() {
+    let db = Database::start().await;
+    let mut client = db.server.client().await;
+    let lock = db.acquire("payment").await;
+    let account =
+        async || db.locks.lock("account").wait(LONG).on_lost(OnLost::Finish).acquire().await.unwrap();
+    for level in [IsolationLevel::RepeatableRead, IsolationLevel::Serializable] {
+        let older = take_snapshot(&mut client, level).await;
+        account().await.run(lock.commit(older)).await.unwrap().unwrap();
+
+        let seen = account().await;
+        let newer = take_snapshot(&mut client, level).await;
+        db.break_lock("account").await;
+        assert_eq!(sqlstate(seen.run(lock.commit(newer)).await.unwrap()), "40001");
+
+        let known_as_lost = account().await;
+        db.break_lock("account").await;
+        known_as_lost.renew().await.unwrap_err();
+        let newer = take_snapshot(&mut client, level).await;
+        assert_eq!(sqlstate(known_as_lost.run(lock.commit(newer)).await.unwrap()), LOST);
+    }
+    assert_eq!(db.count("writes").await, 2);
+    assert!(lock.is_held());
 }

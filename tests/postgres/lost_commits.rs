@@ -265,20 +265,111 @@ async fn checked_work_is_only_recorded_if_the_server_has_kept_running() {
         interruption.happen(&mut db.server).await;
         let mut client = db.server.client().await;
         checked_again.commit(client.transaction().await.unwrap()).await.unwrap();
-        // The second call's commit does not make up for the first call's.
         caller.run(callee(&mut client)).await.unwrap();
 
         let is_same_run = interruption == Reconnect;
         for (lock, is_recorded) in [
             (ticket, is_same_run),
             (commit, is_same_run),
-            (caller, is_same_run),
-            (unchecked, true),
+            // These two have committed again, and their earlier commits had waited for the disk.
+            (caller, true),
             (checked_again, true),
+            (unchecked, true),
         ] {
             let name = lock.key().to_owned();
             assert_eq!(lock.release().await.is_ok(), is_recorded, "{name} after {interruption:?}");
             assert_eq!(db.locks.inspect(&name).await.unwrap().is_some(), is_recorded, "{name}");
         }
     }
+}
+
+/// How a job commits one of its chunks.
+#[derive(Debug, Clone, Copy)]
+enum Chunk {
+    Commit,
+    Ticket,
+    Callee,
+}
+
+impl Chunk {
+    const ALL: [Self; 3] = [Self::Commit, Self::Ticket, Self::Callee];
+
+    async fn commit(self, locks: &LockManager, job: &LockGuard, url: &str, setting: &'static str) {
+        let mut connection = connect(url).await;
+        let mut tx = connection.begin().await.unwrap();
+        sqlx::raw_sql(setting).execute(&mut *tx).await.unwrap();
+        insert(&mut tx, "").await.unwrap();
+        match self {
+            Self::Commit => job.commit(tx).await.unwrap(),
+            Self::Ticket => {
+                // The manager has to notice the restart, or the latest ticket alone would prevent the record.
+                eventually(SOON, || async { job.renew().await.is_ok() }).await;
+                sqlx::query("SELECT distlock.check($1)").bind(job.ticket()).execute(&mut *tx).await.unwrap();
+                tx.commit().await.unwrap();
+            }
+            Self::Callee => {
+                let callee = async {
+                    let lock =
+                        locks.lock(uuid::Uuid::new_v4().to_string()).wait(SOON).acquire().await.unwrap();
+                    lock.commit(tx).await.unwrap();
+                };
+                job.run(callee).await.unwrap();
+            }
+        }
+    }
+}
+
+const AS_CONFIGURED: &str = "SELECT";
+
+async fn start_jobs(locks: &LockManager, name: &str) -> Vec<(Chunk, LockGuard)> {
+    let mut jobs = Vec::new();
+    for chunk in Chunk::ALL {
+        jobs.push((chunk, acquire_once(locks, &format!("{name}:{chunk:?}")).await));
+    }
+    jobs
+}
+
+#[tokio::test]
+async fn a_restart_between_two_chunks_only_prevents_the_record_of_asynchronous_commits() {
+    for default in ["on", "off"] {
+        let mut db = Database::start_with(&[&format!("synchronous_commit={default}")]).await;
+        let url = db.server.url();
+        let mut jobs = Vec::new();
+        for (name, setting, is_synchronous) in [
+            ("default", AS_CONFIGURED, default == "on"),
+            ("on", "SET LOCAL synchronous_commit = on", true),
+            ("off", "SET LOCAL synchronous_commit = off", false),
+        ] {
+            for (chunk, job) in start_jobs(&db.locks, name).await {
+                chunk.commit(&db.locks, &job, &url, setting).await;
+                // A ticket cannot see its transaction's setting.
+                let is_recorded = if let Chunk::Ticket = chunk { default == "on" } else { is_synchronous };
+                jobs.push((chunk, job, is_recorded));
+            }
+        }
+        Interruption::Crash.happen(&mut db.server).await;
+        for (chunk, job, is_recorded) in jobs {
+            chunk.commit(&db.locks, &job, &url, "SET LOCAL synchronous_commit = on").await;
+            let name = job.key().to_owned();
+            assert_eq!(job.release().await.is_ok(), is_recorded, "{name}, by default {default}");
+            assert_eq!(db.locks.inspect(&name).await.unwrap().is_some(), is_recorded, "{name}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_failover_between_two_chunks_prevents_the_record() {
+    let pair = Pair::start().await;
+    let jobs = start_jobs(&pair.locks, "job").await;
+    pair.stop_replicating().await;
+    for (chunk, job) in &jobs {
+        chunk.commit(&pair.locks, job, &pair.url, AS_CONFIGURED).await;
+    }
+    pair.fail_over().await;
+    for (chunk, job) in jobs {
+        chunk.commit(&pair.locks, &job, &pair.url, AS_CONFIGURED).await;
+        let error = job.release().await.unwrap_err();
+        assert!(format!("{error:?}").contains("restarted or changed"), "{chunk:?}: {error:?}");
+    }
+    assert_eq!(pair.writes().await, 3, "the failover loses each job's first chunk");
 }

@@ -124,7 +124,8 @@ pub(crate) fn has_lease(manager: &Arc<ManagerState>, predicate: impl Fn(&Lease) 
 /// Tells a lease with a ticket which other leases it runs under. `function` is set if a locked future is about to start
 /// under the lease.
 ///
-/// This is not left until a ticket is requested, because by then the call chain may include the function's callees.
+/// This is not left until a ticket is requested, because the guard can be used in another call chain by then, such as
+/// that of a task that the function has spawned.
 pub(super) fn link(manager: &Arc<ManagerState>, lease: &Arc<Lease>, function: Option<FunctionId>) {
     let Some(state) = &lease.grant else { return };
     for frame in frames(manager).filter(|frame| !Arc::ptr_eq(&frame.lease, lease)) {
@@ -141,13 +142,24 @@ pub(super) fn link(manager: &Arc<ManagerState>, lease: &Arc<Lease>, function: Op
     }
 }
 
+/// Returns the leases that the current code runs under, from the innermost outwards, as a commit here relates to them.
+#[cfg(feature = "postgres")]
+pub(super) fn around_commit(manager: &Arc<ManagerState>) -> impl Iterator<Item = (Arc<Lease>, Relation)> {
+    frames(manager).map(|frame| {
+        let relation = if frame.is_inherited { Relation::DetachedCaller } else { Relation::AroundCommit };
+        (Arc::clone(&frame.lease), relation)
+    })
+}
+
 /// Ties each `once` of the current call chain to the server's current run, because a call has replayed a result. A
 /// failover can still lose that result together with its work, and the callers must not record a success then.
 #[cfg(feature = "replay")]
 pub(crate) fn depend_on_replayed_work(manager: &Arc<ManagerState>) {
     for frame in frames(manager).filter(|frame| frame.lease.options.once.is_some()) {
         if let Some(state) = &frame.lease.grant {
-            state.depend_on(&state.grant.database.latest_run(), None);
+            // Another call has committed the result, with settings that this call cannot see.
+            let run = state.grant.database.latest_run();
+            state.add_commit(&run, run.until_restart());
         }
     }
 }

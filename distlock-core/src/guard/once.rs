@@ -68,6 +68,14 @@ impl LockGuard {
         self.lease.grant.as_deref()
     }
 
+    /// Marks the guard of an attribute with `once` and `guard`, so that another guard's `commit_done` does not record it.
+    #[doc(hidden)]
+    pub fn mark_as_named(&self) {
+        if let Some(state) = &self.lease.grant {
+            state.is_named.store(true, Relaxed);
+        }
+    }
+
     /// Marks a guard whose lease came from [`Store::acquire_unless_done`].
     pub(crate) fn with_combined_once_steps(mut self) -> Self {
         self.combines_once_steps = true;
@@ -126,14 +134,15 @@ impl LockGuard {
         let lease @ Lease { key, owner, options, .. } = &*self.lease;
         #[cfg(feature = "postgres")]
         if let Some(state) = &lease.grant {
-            use crate::engine::lease::Recorder;
+            use crate::engine::lease::{Recorder, stricter};
             match state.recorder() {
                 Recorder::Library => {}
-                Recorder::LibraryDuring { run, .. } => {
-                    return self.record_during(state, run, window, result).await;
+                Recorder::LibraryDuring { all_commits, latest_commit } => {
+                    let expected_run = stricter(&all_commits, &latest_commit);
+                    return self.record_during(state, expected_run, window, result).await;
                 }
-                Recorder::Transaction { payload } => {
-                    self.verify_record(state, payload.as_deref(), result).await;
+                Recorder::Transaction(progress) => {
+                    self.verify_record(state, &progress, result).await;
                     return Ok(());
                 }
             }

@@ -35,6 +35,14 @@ impl LockGuard {
     }
 
     #[doc(hidden)]
+    pub fn check<T>(&self, _transaction: &mut T) -> Ready<Result<(), LockError>>
+    where
+        for<'a> &'a Self: PostgresFeature,
+    {
+        self.unreachable()
+    }
+
+    #[doc(hidden)]
     pub fn commit<T>(&self, _transaction: T) -> Ready<Result<(), LockError>>
     where
         for<'a> &'a Self: PostgresFeature,

@@ -55,7 +55,7 @@ impl Replayer {
     }
 
     /// Acquires the lock, unless the work has completed. In that case, returns the result that `parse` reads
-    /// from the completion record, as `Err(Ok(result))`.
+    /// from the completion record, as `Err(Ok(result))`. `value_type` is the name of the stored value's type.
     ///
     /// # Errors
     /// Returns `Err(Err(error))` for an error of the acquire, and:
@@ -66,6 +66,7 @@ impl Replayer {
         self,
         request: Result<LockRequest, LockError>,
         parse: fn(&str) -> serde_json::Result<R>,
+        value_type: &'static str,
     ) -> Result<LockGuard, Result<R, LockError>> {
         let mut request = request.map_err(Err)?;
         let fingerprint = self.fingerprint.map_err(|reason| {
@@ -81,7 +82,7 @@ impl Replayer {
                     if let Some(state) = guard.ticket_state() {
                         let (fingerprint, max_bytes) =
                             (fingerprint.payload(guard.key(), None), self.max_bytes);
-                        state.replay.get_or_init(|| ReplaySettings { fingerprint, max_bytes });
+                        state.replay.get_or_init(|| ReplaySettings { fingerprint, max_bytes, value_type });
                     }
                     // A cached result that is stored late could undo a `forget`, and is safe to compute again.
                     return Ok(guard.with_late_record(!self.recompute));

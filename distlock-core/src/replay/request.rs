@@ -156,7 +156,12 @@ impl ReplayRequest {
             let reason = "`replay` requires a window; call `.once(window)` first";
             return Err(misuse(&request.name, reason));
         }
-        let guard = match replayer.clone().acquire(Ok(request), |json| serde_json::from_str(json)).await {
+        let acquire = replayer.clone().acquire(
+            Ok(request),
+            |json| serde_json::from_str(json),
+            std::any::type_name::<T>(),
+        );
+        let guard = match acquire.await {
             Ok(guard) => guard,
             Err(stored) => return stored.map(|value| Ok(ReplayOutcome { value, replayed: true })),
         };

@@ -1,5 +1,7 @@
 //! The return types of a function with the attribute's `replay` argument.
 
+use std::any::type_name;
+
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::Replayer;
@@ -22,6 +24,11 @@ pub trait Replay: Sized {
     /// # Errors
     /// Fails if the JSON does not match this type.
     fn from_json(json: &str) -> serde_json::Result<Self>;
+
+    /// Returns the name of the stored value's type.
+    fn value_type() -> &'static str {
+        type_name::<Self>()
+    }
 }
 
 /// The value inside a return type. This trait exists so that the compile error names the type at fault.
@@ -44,6 +51,10 @@ impl<T: Storable, E> Replay for Result<T, E> {
 
     fn from_json(json: &str) -> serde_json::Result<Self> {
         serde_json::from_str(json).map(Ok)
+    }
+
+    fn value_type() -> &'static str {
+        type_name::<T>()
     }
 }
 

@@ -26,15 +26,40 @@ impl fmt::Debug for Grant {
     }
 }
 
-/// Identifies a run of a server, from its start or recovery until it stops. No commit is lost within one run.
-pub(crate) type ServerRun = Arc<str>;
+/// Describes a run of a server, from its start or recovery until it stops. No commit is lost within one run.
+///
+/// The format is `<history>;<start>;<is synchronous>`, from `server_run_@` in the store's `schema/records.sql`. A
+/// prefix of it states what must stay the same for a commit to survive.
+#[derive(Clone)]
+pub(crate) struct ServerRun(Arc<str>);
+
+impl ServerRun {
+    pub(crate) fn new(description: impl Into<Arc<str>>) -> Self {
+        Self(description.into())
+    }
+
+    /// Returns the prefix that every restart and failover changes.
+    pub(crate) fn until_restart(&self) -> &str {
+        // Before the server's first response, this is a prefix of no run.
+        self.0.rfind(';').map_or("unknown", |end| &self.0[..=end])
+    }
+
+    /// Returns the prefix that changes if a completed commit of this run may be lost.
+    pub(crate) fn until_commit_is_lost(&self) -> &str {
+        match self.0.find(';') {
+            Some(end) if self.0.ends_with(";t") => &self.0[..=end],
+            _ => self.until_restart(),
+        }
+    }
+}
 
 /// The operations on a completion record whose work is in the store's own database.
 pub(crate) trait Database: Send + Sync {
     /// Returns the run of the server that responded last. The server may have restarted since.
     fn latest_run(&self) -> ServerRun;
 
-    /// Stores a record like [`Store::mark_done`](super::Store::mark_done), for work that was committed during `run`.
+    /// Stores a record like [`Store::mark_done`](super::Store::mark_done), if the server's run starts with
+    /// `expected_run`.
     fn create_record(
         self: Arc<Self>,
         key: &Key,
@@ -42,7 +67,7 @@ pub(crate) trait Database: Send + Sync {
         ttl: Duration,
         window: Duration,
         result: &str,
-        run: ServerRun,
+        expected_run: Arc<str>,
     ) -> Reply<Created>;
 
     /// Finds the record that the owner's transaction has committed, and sets its result if one is given. With
@@ -60,6 +85,8 @@ pub(crate) trait Database: Send + Sync {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Created {
     Yes,
+    /// The record is stored, but a transaction that has checked the lease is still open and can roll back.
+    BeforeCommit,
     NotOwner,
     /// An open transaction has stored the record, and decides whether it stays.
     InTransaction,
@@ -69,8 +96,17 @@ pub(crate) enum Created {
 
 /// The result of [`Database::correct_record`].
 pub(crate) struct Corrected {
-    pub(crate) has_record: bool,
+    pub(crate) record: RecordState,
     /// The committed result, if it was different.
     pub(crate) replaced: Option<String>,
     pub(crate) is_released: bool,
+}
+
+/// What has become of a record that was left to a transaction.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RecordState {
+    Committed,
+    /// The transaction is still open, as it is after the commit of a savepoint.
+    InTransaction,
+    Missing,
 }

@@ -176,6 +176,16 @@ pub(crate) fn success_without_record(key: &Key) {
     );
 }
 
+/// Work was recorded as completed while a transaction that has checked its lock can still roll back.
+#[cfg(feature = "postgres")]
+pub(crate) fn recorded_before_commit(key: &Key) {
+    event!(
+        warn,
+        of: key,
+        "recorded the work as completed while its transaction is open and can still roll back; use `commit_done`"
+    );
+}
+
 /// The record of a transaction could not be looked up. The transaction has decided the outcome anyway.
 #[cfg(feature = "postgres")]
 pub(crate) fn record_not_verified(key: &Key, error: &StoreError) {

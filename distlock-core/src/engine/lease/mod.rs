@@ -45,10 +45,10 @@ mod ticket;
 
 pub use health::LeaseHealth;
 pub(crate) use owner::{Abandoned, Action, Cleanup, Event, Owner, OwnerState, PendingAcquire, Sent, Stage};
-#[cfg(feature = "postgres")]
-pub(crate) use ticket::Recorder;
 #[cfg(feature = "replay")]
 pub(crate) use ticket::ReplaySettings;
+#[cfg(feature = "postgres")]
+pub(crate) use ticket::{Progress, Recorder, stricter};
 pub(crate) use ticket::{Relation, TicketState};
 
 /// Returns how long a lease can be trusted, measured from just before its request was sent. The server

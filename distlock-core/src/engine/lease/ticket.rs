@@ -2,9 +2,7 @@
 //! and who may create its completion record.
 #![cfg_attr(not(feature = "postgres"), expect(dead_code, reason = "only PostgreSQL has tickets"))]
 
-use std::sync::{Arc, Weak};
-
-use uuid::Uuid;
+use std::sync::{Arc, Weak, atomic::AtomicBool};
 
 use super::Lease;
 use crate::{
@@ -17,6 +15,8 @@ pub(crate) struct TicketState {
     /// Set for a call with `replay`.
     #[cfg(feature = "replay")]
     pub(crate) replay: std::sync::OnceLock<ReplaySettings>,
+    /// Whether the lease belongs to an attribute with `guard`, whose function decides what that guard records.
+    pub(crate) is_named: AtomicBool,
     /// The other leases of this manager that the lease's function runs under.
     neighbours: Mutex<Vec<(Weak<Lease>, Relation)>>,
     recorder: Mutex<Recorder>,
@@ -28,6 +28,8 @@ pub(crate) struct ReplaySettings {
     /// The first line of the payload.
     pub(crate) fingerprint: String,
     pub(crate) max_bytes: usize,
+    /// The name of the type that a retry deserialises.
+    pub(crate) value_type: &'static str,
 }
 
 /// How another lease relates to the function that holds this one.
@@ -36,6 +38,8 @@ pub(crate) enum Relation {
     /// It belongs to another attribute of the function.
     SameFunction,
     Caller,
+    /// It encloses the code that commits, but not the guard. A callee's lock does, if the callee was passed the guard.
+    AroundCommit,
     /// The function was detached from this caller. It can outlive the caller's lock, so no ticket covers that lock.
     DetachedCaller,
 }
@@ -46,14 +50,26 @@ pub(crate) enum Recorder {
     /// The library, when the work has succeeded.
     #[default]
     Library,
-    /// The library, unless the server's run has ended. The work was committed during `run`, and may be lost with it.
+    /// The library, unless the server may have lost the work. Both fields are prefixes of a [`ServerRun`].
     LibraryDuring {
-        run: ServerRun,
-        /// The grant that the work was committed under, if there was only one.
-        only_grant: Option<Uuid>,
+        /// What must not change for all commits so far to survive.
+        all_commits: Arc<str>,
+        /// The run of the latest commit. Any restart can lose that commit, because its transaction may still be open.
+        latest_commit: Arc<str>,
     },
-    /// Only the user's transaction. `payload` is what `commit_done` has sent.
-    Transaction { payload: Option<String> },
+    /// Only the user's transaction.
+    Transaction(Progress),
+}
+
+/// How far a transaction is known to have got with a completion record.
+#[derive(Clone)]
+pub(crate) enum Progress {
+    /// The user has a ticket, and runs the statements.
+    Unseen,
+    /// `commit_done` has not returned `Ok`. Its commit may have succeeded anyway.
+    InDoubt,
+    /// `commit_done` has returned `Ok`. `payload` is what the record holds, if that is known.
+    Committed { payload: Option<String> },
 }
 
 impl TicketState {
@@ -62,6 +78,7 @@ impl TicketState {
             grant,
             #[cfg(feature = "replay")]
             replay: std::sync::OnceLock::new(),
+            is_named: AtomicBool::new(false),
             neighbours: Mutex::default(),
             recorder: Mutex::default(),
         }
@@ -84,22 +101,25 @@ impl TicketState {
         self.recorder.lock().clone()
     }
 
-    pub(crate) fn leave_record_to_transaction(&self, payload: Option<String>) {
-        *self.recorder.lock() = Recorder::Transaction { payload };
+    pub(crate) fn leave_record_to_transaction(&self, progress: Progress) {
+        *self.recorder.lock() = Recorder::Transaction(progress);
     }
 
-    /// Records that this lease's success depends on work that is committed during `run`, under `grant`.
-    ///
-    /// For one grant, the latest run counts, so that a long job is still recorded after a restart. Once a second call
-    /// has committed work, the earlier run stays, because that call's work cannot make up for the first call's.
-    pub(crate) fn depend_on(&self, run: &ServerRun, grant: Option<Uuid>) {
+    /// Records that this lease's success depends on a commit during `run`, which survives as long as the server's run
+    /// starts with `needs`.
+    pub(crate) fn add_commit(&self, run: &ServerRun, needs: &str) {
         let mut recorder = self.recorder.lock();
-        match &mut *recorder {
-            Recorder::Transaction { .. } => {}
-            Recorder::LibraryDuring { only_grant, .. } if grant.is_none() || *only_grant != grant => {
-                *only_grant = None;
-            }
-            _ => *recorder = Recorder::LibraryDuring { run: Arc::clone(run), only_grant: grant },
-        }
+        let all_commits = match &*recorder {
+            Recorder::Transaction(_) => return,
+            Recorder::Library => needs.into(),
+            Recorder::LibraryDuring { all_commits, .. } => stricter(all_commits, needs).into(),
+        };
+        *recorder = Recorder::LibraryDuring { all_commits, latest_commit: run.until_restart().into() };
     }
+}
+
+/// Combines two conditions on the server's run. If they contradict each other, the earlier one no longer holds, and so
+/// prevents the record.
+pub(crate) fn stricter<'a>(earlier: &'a str, later: &'a str) -> &'a str {
+    if later.starts_with(earlier) { later } else { earlier }
 }

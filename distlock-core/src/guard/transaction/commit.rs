@@ -1,12 +1,19 @@
-//! `commit` and `commit_done`: check the locks in the application's transaction, and commit it.
+//! `check`, `commit` and `commit_done`: check the locks in the application's transaction, and commit it.
+
+use std::{borrow::BorrowMut, fmt::Write};
 
 use futures_util::future::join_all;
 
-use super::{SqlTransaction, ticket::Cover};
+use super::{
+    SqlTransaction,
+    checked::{CheckedLocks, Record},
+    ticket::ANOTHER_STORE,
+};
 use crate::{
-    engine::lease::{Lease, TicketState},
+    engine::lease::{Lease, Progress},
     guard::LockGuard,
     store::{
+        grant::ServerRun,
         postgres::{CHECK_QUERY, DONE_QUERY},
         retry::send_with_retries,
     },
@@ -54,11 +61,60 @@ mod sealed {
 }
 
 impl LockGuard {
+    /// Checks the locks in a PostgreSQL transaction that the caller commits later, and keeps them until it ends.
+    ///
+    /// Use this in a function that works in its caller's transaction. Its lock would otherwise be released before
+    /// the caller commits, and the next holder would not see its writes. This is the check of
+    /// [`commit`](Self::commit), for the same locks and the same types of transaction. After it, nobody can acquire
+    /// the keys until the transaction has committed or rolled back.
+    ///
+    /// - **It is not reentrant.** A second call of the locked function in the same transaction waits for that
+    ///   transaction, and fails with [`LockError::Busy`](crate::LockError::Busy).
+    /// - **Use a finite `wait`.** PostgreSQL cannot see a deadlock between two transactions that wait for each
+    ///   other's keys.
+    /// - **It fails if the snapshot is older than the lock,** as in a caller's transaction above READ COMMITTED
+    ///   that has already run a query.
+    /// - **It sets the transaction's idle timeout** to this lock's TTL, which also applies to the caller.
+    ///
+    /// For a function with `once`, begin a nested transaction and use [`commit_done`](Self::commit_done) instead.
+    ///
+    /// # Errors
+    /// The same as [`commit`](Self::commit). An error from the server aborts the transaction.
+    ///
+    /// # Cancel safety
+    /// If you drop the future, the check may still run, and keep the keys until the transaction ends.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # extern crate distlock_core as distlock;
+    /// # use std::time::Duration;
+    /// # async fn example(locks: distlock::LockManager, db: &mut tokio_postgres::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut transaction = db.transaction().await?;
+    /// let lock = locks.lock("account:7").wait(Duration::from_secs(5)).acquire().await?;
+    /// lock.check(&mut transaction).await?;
+    /// transaction.execute("UPDATE accounts SET cents = 100 WHERE id = 7", &[]).await?;
+    /// lock.release().await?;
+    /// transaction.commit().await?; // the key stays locked until here
+    /// # Ok(()) }
+    /// ```
+    #[doc(alias("pg_advisory_xact_lock", "transaction"))]
+    #[expect(
+        clippy::manual_async_fn,
+        reason = "rustc cannot always infer `Send` through a driver's lifetimes"
+    )]
+    pub fn check<T: SqlTransaction>(
+        &self,
+        transaction: &mut T,
+    ) -> impl Future<Output = Result<(), T::Error>> + Send {
+        async move { self.run_check::<T, _>(CheckedLocks::of(self), transaction, None).await.map(drop) }
+    }
+
     /// Commits a PostgreSQL transaction, but only if the locks are still held.
     ///
     /// If the commit succeeds, nobody else has held any of the locks between their grants and the commit. A stale
     /// write therefore cannot commit, however long this process is paused. This covers the same locks as a
-    /// [`ticket`](Self::ticket): this guard's, and those that its function runs under.
+    /// [`ticket`](Self::ticket): this guard's, those that its function runs under, and those that enclose this
+    /// call.
     ///
     /// `transaction` is a `tokio_postgres::Transaction`, or with the `sqlx` feature a `sqlx::Transaction`. It must be
     /// in the database that holds the locks. For a function with `once`, use [`commit_done`](Self::commit_done).
@@ -67,6 +123,9 @@ impl LockGuard {
     /// Returns the driver's error. If the cause is a lost lock, this method also marks that lock as lost, so a locked
     /// function fails with [`LockError::Lost`](crate::LockError::Lost) whatever it returns. As with any commit, a
     /// broken connection leaves the outcome unknown.
+    ///
+    /// A sqlx transaction that has already ended, as it does if a nested `begin` is cancelled, fails with
+    /// `sqlx::Error::Protocol`.
     ///
     /// # Cancel safety
     /// If you drop the future, the transaction is rolled back, unless `COMMIT` has already been sent.
@@ -91,11 +150,7 @@ impl LockGuard {
         &self,
         transaction: T,
     ) -> impl Future<Output = Result<(), T::Error>> + Send {
-        async move {
-            let cover = Cover::of(self);
-            let ticket = Cover::ticket_of(cover.as_ref());
-            self.check_and_commit(cover, transaction, CHECK_QUERY, &[Some(&ticket)]).await
-        }
+        async move { self.run_check::<T, T>(CheckedLocks::of(self), transaction, None).await?.commit().await }
     }
 
     /// Commits a PostgreSQL transaction together with the completion record of [`once`](crate::LockRequest::once), and
@@ -105,10 +160,13 @@ impl LockGuard {
     /// commit, or neither does. So if the caller retries until it succeeds, the writes take effect exactly once within
     /// the `once` window. After this call, distlock never creates the record itself.
     ///
-    /// The record belongs to this guard's `once`, or else to the `once` of another attribute on the same function.
-    /// With `replay`, the record holds `value`, which should be what the function returns inside `Ok`. If the function
-    /// returns another value, distlock updates the record and logs a warning. A value above `max_replay_bytes` is left
-    /// out of the record, and does not fail the commit.
+    /// The record belongs to this guard's `once`, or else to the `once` of another attribute on the same function. The
+    /// function's other `once` attributes on this manager are recorded too, unless they have a `guard`.
+    ///
+    /// With `replay`, the record holds `value`, which should be what the function returns inside `Ok`. If this method
+    /// returns `Ok` and the function then returns another value, distlock updates the record and logs a warning. If
+    /// this method fails or is dropped, the record keeps `value`. A value above `max_replay_bytes` is left out of the
+    /// record, and does not fail the commit.
     ///
     /// # Errors
     /// The same as [`commit`](Self::commit). The server also rejects a lock without `once` (SQLSTATE `22023`), and a
@@ -137,39 +195,61 @@ impl LockGuard {
         value: V,
     ) -> impl Future<Output = Result<V, T::Error>> + Send {
         // This happens before the first poll, so that a future that is never awaited leaves no record either.
-        let cover = Cover::of(self);
-        let json = cover.as_ref().and_then(Cover::once_state).and_then(|once| prepare_record(once, &value));
-        let ticket = Cover::ticket_of(cover.as_ref());
+        let locks = CheckedLocks::of(self);
+        let mut records = locks.as_ref().map(CheckedLocks::records).unwrap_or_default();
+        let json = assign_result(&mut records, &value);
+        for record in &records {
+            record.leave_to_transaction(Progress::InDoubt);
+        }
         async move {
-            self.check_and_commit(cover, transaction, DONE_QUERY, &[Some(&ticket), json.as_deref()]).await?;
+            let done = Some((&records[..], json.as_deref()));
+            self.run_check::<T, T>(locks, transaction, done).await?.commit().await?;
+            for (place, record) in records.iter().enumerate() {
+                // An earlier commit through another guard may have stored the other records.
+                let payload = if place == 0 { payload(record, json.as_deref()) } else { None };
+                record.leave_to_transaction(Progress::Committed { payload });
+            }
             Ok(value)
         }
     }
 
-    async fn check_and_commit<T: SqlTransaction>(
+    /// Runs `distlock.check`, or `distlock.done` if `done` has the records and their result. Returns the transaction.
+    ///
+    /// The call chain is read at the first poll, because `guard.run(lock.commit(tx))` only encloses the commit from
+    /// then on.
+    async fn run_check<T: SqlTransaction, B: BorrowMut<T>>(
         &self,
-        cover: Option<Cover<'_>>,
-        mut transaction: T,
-        query: &'static str,
-        arguments: &[Option<&str>],
-    ) -> Result<(), T::Error> {
-        let checked = transaction.query_text(query, arguments).await;
-        match (checked, cover) {
-            (Ok(server_run), cover) => {
-                if let Some(cover) = cover {
-                    cover.depend_on(&server_run.into());
-                }
-                transaction.commit().await
+        locks: Option<CheckedLocks<'_>>,
+        mut transaction: B,
+        done: Option<(&[Record], Option<&str>)>,
+    ) -> Result<B, T::Error> {
+        let locks = locks.map(CheckedLocks::with_call_chain);
+        let (records, json) = done.unwrap_or_default();
+        let ticket = locks.as_ref().map_or_else(|| ANOTHER_STORE.to_owned(), |locks| locks.ticket(records));
+        let checked = if done.is_some() {
+            transaction
+                .borrow_mut()
+                .query_text(DONE_QUERY, &[Some(&ticket), json.map(to_ascii).as_deref()])
+                .await
+        } else {
+            transaction.borrow_mut().query_text(CHECK_QUERY, &[Some(&ticket)]).await
+        };
+        let Some(locks) = locks else { return checked.map(|_| transaction) };
+        match checked {
+            Ok(server_run) => {
+                locks.add_commit(&ServerRun::new(server_run));
+                Ok(transaction)
             }
-            (Err(error), Some(cover))
-                if T::sqlstate(&error).is_some_and(|code| MAY_BE_LOST.contains(&&*code)) =>
-            {
+            Err(error) => {
+                // Behind a pooler, the renewals may need the transaction's server connection.
                 drop(transaction);
-                let renewals: Vec<_> = cover.leases().map(|lease| self.lose_if_denied(lease)).collect();
-                join_all(renewals).await;
+                if T::sqlstate(&error).is_some_and(|code| MAY_BE_LOST.contains(&&*code)) {
+                    let renewals: Vec<_> =
+                        locks.leases().map(|(lease, _)| self.lose_if_denied(lease)).collect();
+                    join_all(renewals).await;
+                }
                 Err(error)
             }
-            (Err(error), _) => Err(error),
         }
     }
 
@@ -183,20 +263,52 @@ impl LockGuard {
     }
 }
 
-/// Leaves the record to the transaction, and returns the JSON for `distlock.done`, if there is a result to store.
+/// Decides which records take `value`, and returns its JSON if any record does.
+///
+/// The caller has chosen `value` for the first record. Another record only takes a value of the function's result type,
+/// because `()` would be replayed as `None`, for example.
 #[cfg(feature = "replay")]
-fn prepare_record(once: &TicketState, value: &impl CommitValue) -> Option<String> {
-    let replay = once.replay.get();
-    let json = replay.and_then(|replay| value.to_json(replay.max_bytes));
-    once.leave_record_to_transaction(replay.map(|replay| match &json {
-        Some(json) => format!("{}\n{json}", replay.fingerprint),
-        None => replay.fingerprint.clone(),
-    }));
-    json.as_deref().map(crate::util::json::to_ascii)
+fn assign_result<V: CommitValue>(records: &mut [Record], value: &V) -> Option<String> {
+    let mut result = None;
+    for (place, record) in records.iter_mut().enumerate() {
+        let replay = record.lease.grant.as_ref().and_then(|state| state.replay.get());
+        let replay = replay.filter(|replay| place == 0 || replay.value_type == std::any::type_name::<V>());
+        let json = replay.and_then(|replay| value.to_json(replay.max_bytes));
+        record.takes_result = json.is_some();
+        result = result.or(json);
+    }
+    result
+}
+
+/// Returns what `distlock.done` has stored in a record with `replay`.
+#[cfg(feature = "replay")]
+fn payload(record: &Record, json: Option<&str>) -> Option<String> {
+    let fingerprint = &record.lease.grant.as_ref()?.replay.get()?.fingerprint;
+    Some(match json.filter(|_| record.takes_result) {
+        Some(json) => format!("{fingerprint}\n{json}"),
+        None => fingerprint.clone(),
+    })
 }
 
 #[cfg(not(feature = "replay"))]
-fn prepare_record(once: &TicketState, value: &impl CommitValue) -> Option<String> {
-    once.leave_record_to_transaction(None);
+fn assign_result<V: CommitValue>(_: &mut [Record], value: &V) -> Option<String> {
     value.to_json(0)
+}
+
+#[cfg(not(feature = "replay"))]
+fn payload(_: &Record, _: Option<&str>) -> Option<String> {
+    None
+}
+
+/// Escapes all characters beyond ASCII, so that a database in any encoding accepts the JSON as `text`. Such characters
+/// only occur inside strings.
+fn to_ascii(json: &str) -> String {
+    json.encode_utf16().fold(String::with_capacity(json.len()), |mut ascii, unit| {
+        match u8::try_from(unit) {
+            Ok(byte) if byte.is_ascii() => ascii.push(byte.into()),
+            // Writing to a `String` cannot fail.
+            _ => _ = write!(ascii, "\\u{unit:04x}"),
+        }
+        ascii
+    })
 }

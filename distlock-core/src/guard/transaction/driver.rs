@@ -24,13 +24,14 @@ pub trait SqlExecutor: Send {
     fn sqlstate(error: &Self::Error) -> Option<String>;
 }
 
-/// An open transaction of a PostgreSQL driver, as [`LockGuard::commit`](crate::LockGuard::commit) and
-/// [`LockGuard::commit_done`](crate::LockGuard::commit_done) take it.
+/// An open transaction of a PostgreSQL driver, as [`LockGuard::commit`](crate::LockGuard::commit),
+/// [`LockGuard::commit_done`](crate::LockGuard::commit_done) and [`LockGuard::check`](crate::LockGuard::check) take it.
 ///
-/// Dropping the transaction must roll it back.
+/// Dropping the transaction must roll it back. If the driver can tell that the transaction has already ended,
+/// [`query_text`](SqlExecutor::query_text) must fail without running the query.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a PostgreSQL transaction that distlock can commit",
-    note = "pass a `tokio_postgres::Transaction` or a `sqlx::Transaction` by value",
+    note = "pass a `tokio_postgres::Transaction` or a `sqlx::Transaction`: by value to commit it, or as `&mut` to `check`",
     note = "for sqlx, enable the `sqlx` feature of distlock",
     note = "for another driver, pass `lock.ticket()` to `distlock.check`, or `lock.done_ticket()` to `distlock.done`"
 )]
@@ -89,9 +90,12 @@ impl SqlTransaction for tokio_postgres::Transaction<'_> {
 
 #[cfg(feature = "sqlx")]
 mod for_sqlx {
-    use sqlx::{Error, PgExecutor, PgPool, Postgres, Transaction};
+    use sqlx::{Connection, Error, PgExecutor, PgPool, Postgres, Transaction};
 
     use super::{SqlExecutor, SqlTransaction};
+
+    const ENDED: &str = "distlock: the transaction has already been rolled back, probably because a nested `begin` was \
+                         cancelled; call `begin` outside `timeout` and `select!`";
 
     async fn query_text(
         executor: impl PgExecutor<'_>,
@@ -129,6 +133,10 @@ mod for_sqlx {
             query: &'static str,
             arguments: &[Option<&str>],
         ) -> Result<String, Error> {
+            // A cancelled nested `begin` makes sqlx roll back one level too many. The check would then commit by itself.
+            if !self.is_in_transaction() {
+                return Err(Error::Protocol(ENDED.to_owned()));
+            }
             query_text(&mut **self, query, arguments).await
         }
 

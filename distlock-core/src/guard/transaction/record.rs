@@ -15,11 +15,11 @@ use futures_util::TryFutureExt;
 use tokio::time::Instant;
 
 use crate::{
-    engine::lease::{Lease, TicketState},
+    engine::lease::{Lease, Progress, TicketState},
     guard::LockGuard,
     store::{
         Store, StoreFuture,
-        grant::{Created, ServerRun},
+        grant::{Created, RecordState},
         retry::send_with_retries,
     },
     telemetry::events,
@@ -27,11 +27,11 @@ use crate::{
 };
 
 impl LockGuard {
-    /// Stores the record of work that was committed during `run`, unless that run has ended.
+    /// Stores the record of committed work, if the server's run still starts with `expected_run`.
     pub(in crate::guard) async fn record_during(
         &self,
         state: &TicketState,
-        run: ServerRun,
+        expected_run: &str,
         window: Duration,
         result: &str,
     ) -> Result<(), LockError> {
@@ -44,12 +44,16 @@ impl LockGuard {
                 options.ttl,
                 window,
                 result,
-                Arc::clone(&run),
+                expected_run.into(),
             )
         };
         let created = self.retry_until(Some(Instant::now() + options.ttl), send).await;
         match created.map_err(|error| error.for_key(key.name()))? {
             Created::Yes | Created::InTransaction => Ok(()),
+            Created::BeforeCommit => {
+                events::recorded_before_commit(key);
+                Ok(())
+            }
             Created::NotOwner => self.find_own_record(false).await,
             Created::Restarted => {
                 let detail = "the server has restarted or changed since the work was committed, so the commit may be \
@@ -60,19 +64,24 @@ impl LockGuard {
     }
 
     /// Verifies the record that the user's transaction was to commit, and updates it if the function has returned
-    /// another `result` than `commit_done` has `sent`.
+    /// another `result` than it has committed.
     ///
     /// The transaction has already decided the outcome, so nothing here fails the call, and nothing waits for a server
     /// that is down.
     pub(in crate::guard) async fn verify_record(
         &self,
         state: &TicketState,
-        sent: Option<&str>,
+        progress: &Progress,
         result: &str,
     ) {
         let lease @ Lease { key, owner, .. } = &*self.lease;
         // Without `replay`, the result is empty and there is nothing to compare.
-        let correction = Some(result).filter(|&result| !result.is_empty() && Some(result) != sent);
+        let correction = Some(result).filter(|result| !result.is_empty()).filter(|&result| match progress {
+            Progress::Unseen => true,
+            // The function has not seen its commit succeed, so it may have returned a fallback value.
+            Progress::InDoubt => false,
+            Progress::Committed { payload } => payload.as_deref() != Some(result),
+        });
         let may_release = lease.check().is_ok() && self.keeper.wait_queues.find(key).is_none();
         if may_release {
             lease.begin_completion();
@@ -92,10 +101,15 @@ impl LockGuard {
         if corrected.is_released || may_have_released.load(Relaxed) {
             self.on_released_by_completion();
         }
-        if !corrected.has_record {
-            events::success_without_record(key);
-        } else if corrected.replaced.is_some_and(|committed| !is_same_result(&committed, result)) {
-            events::result_differs_from_commit(key);
+        match corrected.record {
+            RecordState::Committed => {
+                if corrected.replaced.is_some_and(|committed| !is_same_result(&committed, result)) {
+                    events::result_differs_from_commit(key);
+                }
+            }
+            // This is `commit_done` on a savepoint, which leaves the work and its record to the caller.
+            RecordState::InTransaction if matches!(progress, Progress::Committed { .. }) => {}
+            RecordState::InTransaction | RecordState::Missing => events::success_without_record(key),
         }
     }
 }

@@ -1,16 +1,16 @@
 //! The ticket, with which a PostgreSQL transaction verifies a lock. `distlock.check` in the store's
 //! `schema/public.sql` parses it.
 
-use std::{fmt::Write, sync::Arc};
+use std::fmt::Write;
 
+use super::checked::{CheckedLocks, Record};
 use crate::{
-    engine::lease::{Lease, Relation, TicketState},
+    engine::lease::{Lease, Progress, Relation},
     guard::LockGuard,
-    store::grant::ServerRun,
 };
 
 /// The ticket of a lock that is not in PostgreSQL. `distlock.check` explains it in its error.
-const ANOTHER_STORE: &str = "distlock1,another store";
+pub(super) const ANOTHER_STORE: &str = "distlock1,another store";
 
 impl LockGuard {
     /// Returns the argument for the SQL function `distlock.check`.
@@ -20,15 +20,16 @@ impl LockGuard {
     /// acquiring the locks until the transaction ends. A stale write therefore cannot commit, however long this
     /// process is paused. The transaction must be in the database that holds the locks.
     ///
-    /// A ticket covers every lock of this manager that the guard's function runs under:
+    /// A ticket covers these locks, if they belong to the guard's manager:
     ///
     /// - all keys of this guard,
-    /// - the function's other `#[distributed_lock]` attributes, and
-    /// - the locked functions that have called it and are still running, except across `detach`.
+    /// - the other `#[distributed_lock]` attributes of the guard's function, and that function's running callers, and
+    /// - every locked function and [`run`](Self::run) that encloses the call of this method.
     ///
-    /// It covers no function that this function calls, and no other guard that you hold by hand. A ticket cannot
-    /// renew or release a lock. If the manager uses a store other than PostgreSQL, the check rejects the ticket with
-    /// SQLSTATE `22023`.
+    /// It covers no other guard that you hold by hand, and no caller across `detach` or a spawned task. Above READ
+    /// COMMITTED, the check skips a lock of the last kind if the transaction's snapshot cannot see its lease. A ticket
+    /// cannot renew or release a lock. If the manager uses a store other than PostgreSQL, the check rejects the ticket
+    /// with SQLSTATE `22023`.
     ///
     /// For `distlock.done`, use [`done_ticket`](Self::done_ticket). `distlock::guide::postgres` has the limits, and
     /// code for several drivers.
@@ -46,17 +47,19 @@ impl LockGuard {
     #[doc(alias("fencing", "transaction"))]
     #[must_use]
     pub fn ticket(&self) -> String {
-        let Some(cover) = Cover::of(self) else { return ANOTHER_STORE.to_owned() };
-        cover.depend_on_latest_run();
-        cover.ticket()
+        let Some(locks) = CheckedLocks::of(self) else { return ANOTHER_STORE.to_owned() };
+        let locks = locks.with_call_chain();
+        locks.add_unseen_commit();
+        locks.ticket(&[])
     }
 
     /// Returns the argument for the SQL function `distlock.done`, and leaves the completion record of
     /// [`once`](crate::LockRequest::once) to your transaction.
     ///
     /// Use this with a driver that [`commit_done`](Self::commit_done) does not support. `SELECT distlock.done($1)`
-    /// checks the same locks as a [`ticket`](Self::ticket), and inserts the record. With `replay`, pass the JSON of the
-    /// function's result as the second argument.
+    /// checks the same locks as a [`ticket`](Self::ticket), and inserts the same records as `commit_done`. With
+    /// `replay`, pass the JSON of the function's result as the second argument. Only the first record gets that JSON. The
+    /// others get their result when the function returns.
     ///
     /// After this call, distlock never creates the record itself. If no transaction commits `distlock.done`, the
     /// work does not count as completed, even if the function succeeds.
@@ -76,98 +79,67 @@ impl LockGuard {
     /// ```
     #[must_use]
     pub fn done_ticket(&self) -> String {
-        let Some(cover) = Cover::of(self) else { return ANOTHER_STORE.to_owned() };
-        if let Some(once) = cover.once_state() {
-            once.leave_record_to_transaction(None);
+        let Some(locks) = CheckedLocks::of(self) else { return ANOTHER_STORE.to_owned() };
+        let locks = locks.with_call_chain();
+        let mut records = locks.records();
+        for (place, record) in records.iter_mut().enumerate() {
+            record.takes_result = place == 0;
+            record.leave_to_transaction(Progress::Unseen);
         }
-        cover.depend_on_latest_run();
-        cover.ticket()
+        locks.add_unseen_commit();
+        locks.ticket(&records)
     }
 }
 
-/// The leases that a guard's function runs under.
-pub(super) struct Cover<'a> {
-    guard: &'a LockGuard,
-    state: &'a TicketState,
-    neighbours: Vec<(Arc<Lease>, Relation)>,
-}
-
-impl<'a> Cover<'a> {
-    /// Returns `None` if the lock is not in PostgreSQL.
-    pub(super) fn of(guard: &'a LockGuard) -> Option<Self> {
-        let state = guard.lease.grant.as_deref()?;
-        Some(Self { guard, state, neighbours: state.running_neighbours() })
-    }
-
-    /// Returns the ticket of a cover that may not exist.
-    pub(super) fn ticket_of(cover: Option<&Self>) -> String {
-        cover.map_or_else(|| ANOTHER_STORE.to_owned(), Self::ticket)
-    }
-
-    fn related(&self, is_wanted: fn(Relation) -> bool) -> impl Iterator<Item = &Lease> {
-        self.neighbours.iter().filter(move |(_, relation)| is_wanted(*relation)).map(|(lease, _)| &**lease)
-    }
-
-    /// Returns the leases that the ticket covers.
-    pub(super) fn leases(&self) -> impl Iterator<Item = &Lease> {
-        self.guard.leases().chain(self.related(|relation| relation != Relation::DetachedCaller))
-    }
-
-    /// Returns the lease that `distlock.done` records: the guard's own if it has `once`, or else that of another
-    /// attribute of the function.
-    fn once_lease(&self) -> Option<&Lease> {
-        let mut leases =
-            self.guard.leases().chain(self.related(|relation| relation == Relation::SameFunction));
-        leases.find(|lease| lease.options.once.is_some())
-    }
-
-    pub(super) fn once_state(&self) -> Option<&TicketState> {
-        self.once_lease()?.grant.as_deref()
-    }
-
-    /// Ties every `once` that the function runs under to the run of the server that its work is committed on.
-    pub(super) fn depend_on(&self, run: &ServerRun) {
-        let leases = self.guard.leases().chain(self.related(|_| true));
-        for state in
-            leases.filter(|lease| lease.options.once.is_some()).filter_map(|lease| lease.grant.as_ref())
-        {
-            state.depend_on(run, Some(self.state.grant.id));
-        }
-    }
-
-    /// If the server has restarted unnoticed, this errs on the safe side: the library stores no record.
-    fn depend_on_latest_run(&self) {
-        self.depend_on(&self.state.grant.database.latest_run());
-    }
-
-    fn ticket(&self) -> String {
-        let once = self.once_lease();
-        let window = once.and_then(|lease| lease.options.once);
-        let window =
-            window.map(|window| window.as_nanos().div_ceil(1_000_000).to_string()).unwrap_or_default();
-        let mut ticket = format!("distlock1,{window},{}", hex(self.fingerprint().unwrap_or_default()));
-        // `distlock.done` records the first lease.
-        let others = self.leases().filter(|&lease| once.is_none_or(|once| !std::ptr::eq(lease, once)));
-        for lease in once.into_iter().chain(others) {
+impl CheckedLocks<'_> {
+    /// Returns the ticket. `distlock.done` stores the `records`, or else only the record of the first `once`.
+    pub(super) fn ticket(&self, records: &[Record]) -> String {
+        let first =
+            records.first().map(|record| &*record.lease).or_else(|| self.first_once().map(|lease| &**lease));
+        let mut ticket = match first {
+            Some(lease) => format!("distlock1,{},{}", window_ms(lease), hex(fingerprint(lease))),
+            None => "distlock1,,".to_owned(),
+        };
+        let is_first = |lease: &Lease| first.is_some_and(|first| std::ptr::eq(first, lease));
+        let mut leases: Vec<_> = self.leases().collect();
+        leases.sort_by_key(|(lease, _)| !is_first(lease));
+        for (lease, relation) in leases {
             let Some(state) = &lease.grant else { return ANOTHER_STORE.to_owned() };
-            let is_own = self.guard.leases().any(|own| std::ptr::eq(own, lease));
-            let mark = if is_own { "" } else { "+" };
+            let record = records.iter().find(|record| std::ptr::eq(&raw const *record.lease, lease));
+            ticket.push_str(match relation {
+                None => ",",
+                // A lease that is known to be lost must not pass for one that the snapshot cannot see yet.
+                Some(Relation::AroundCommit) if lease.check().is_ok() => ",?",
+                Some(_) => ",+",
+            });
+            if lease.options.once.is_some() {
+                ticket.push('!');
+            }
+            if record.is_some_and(|record| !record.takes_result) {
+                ticket.push('-');
+            }
             // Writing to a `String` cannot fail.
-            let _ = write!(ticket, ",{mark}{}:{}", hex(lease.key.as_str()), state.grant.id.simple());
+            let _ = write!(ticket, "{}:{}", hex(lease.key.as_str()), state.grant.id.simple());
+            if record.is_some() && !is_first(lease) {
+                let _ = write!(ticket, ":{}:{}", window_ms(lease), hex(fingerprint(lease)));
+            }
         }
         ticket
     }
+}
 
-    #[cfg(feature = "replay")]
-    fn fingerprint(&self) -> Option<&str> {
-        Some(&self.once_state()?.replay.get()?.fingerprint)
-    }
+fn window_ms(lease: &Lease) -> u128 {
+    lease.options.once.unwrap_or_default().as_nanos().div_ceil(1_000_000)
+}
 
-    #[cfg(not(feature = "replay"))]
-    #[expect(clippy::unused_self, reason = "the same signature as with `replay`")]
-    fn fingerprint(&self) -> Option<&str> {
-        None
-    }
+#[cfg(feature = "replay")]
+fn fingerprint(lease: &Lease) -> &str {
+    lease.grant.as_ref().and_then(|state| state.replay.get()).map_or("", |replay| &replay.fingerprint)
+}
+
+#[cfg(not(feature = "replay"))]
+fn fingerprint(_: &Lease) -> &'static str {
+    ""
 }
 
 fn hex(text: &str) -> String {

@@ -42,19 +42,3 @@ pub(crate) fn to_stored<T: Serialize + DeserializeOwned>(
         copy => Ok(StoredJson { read_error: copy.err(), json }),
     }
 }
-
-/// Escapes all characters beyond ASCII, so that a database in any encoding accepts the JSON as `text`. Such characters
-/// only occur inside strings.
-#[cfg(feature = "postgres")]
-pub(crate) fn to_ascii(json: &str) -> String {
-    use std::fmt::Write;
-
-    json.encode_utf16().fold(String::with_capacity(json.len()), |mut ascii, unit| {
-        match u8::try_from(unit) {
-            Ok(byte) if byte.is_ascii() => ascii.push(byte.into()),
-            // Writing to a `String` cannot fail.
-            _ => _ = write!(ascii, "\\u{unit:04x}"),
-        }
-        ascii
-    })
-}

@@ -24,7 +24,7 @@ CREATE OR REPLACE FUNCTION distlock.step_@(
   window_ms bigint,
   -- The result for the completion record.
   payload bytea,
-  -- What `server_run_@` returned when the work was committed.
+  -- What `server_run_@` must start with, or else the work may be lost.
   expected_run text,
   -- Whether to release the lease after the action on its record.
   must_release boolean,
@@ -327,16 +327,17 @@ BEGIN
     COMMIT;
     SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
   END IF;
+  -- Only a call with `once` needs the run, and such a call starts by reading its record. This comes first, because the
+  -- batch changes `synchronous_commit`.
+  IF NOT actions OPERATOR(pg_catalog.<@) '{acquire,release}' THEN
+    server_run := distlock.server_run_@();
+  END IF;
   outcome := distlock.apply_@(
     actions, key_ids, lock_keys, callers, leases_ms, permit_counts, lease_permits, are_fenced, waits_us, windows_ms,
     payloads, expected_runs, must_release, own_channel, isolates, slots, are_first
   );
   replies := outcome.replies;
   results := outcome.results;
-  -- Only a call with `once` needs the run, and such a call starts by reading its record.
-  IF NOT actions OPERATOR(pg_catalog.<@) '{acquire,release}' THEN
-    server_run := distlock.server_run_@();
-  END IF;
   COMMIT;
 END $$;
 

@@ -4,13 +4,21 @@
 -- For the user's transaction. Fails unless the ticket's holder still has every lease of the ticket, and keeps others
 -- from acquiring those locks until the transaction ends.
 --
--- A ticket is `distlock1,<once in ms>,<fingerprint>,<key>:<grant>`, with the last part repeated for each lease. The
--- fingerprint and the keys are in hexadecimal. A lease of another guard than the ticket's own starts with `+`.
+-- A ticket is `distlock1,<once in ms>,<fingerprint>,<marks><key>:<grant>`, with the last part repeated for each lease.
+-- The fingerprint and the keys are in hexadecimal. A lease can have these marks, in this order:
+--
+--   +  It belongs to another guard than the ticket's own.
+--   ?  The same, and it may have been granted after the transaction's snapshot.
+--   !  It has `once`.
+--   -  `distlock.done` must record it without the result.
+--
+-- `distlock.done` records the first lease, and each other lease that ends in `:<once in ms>:<fingerprint>`.
 CREATE OR REPLACE FUNCTION distlock.check(ticket text) RETURNS boolean
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET enable_seqscan = off AS $$
 DECLARE
   part text;
   lock_key bytea;
+  lease_grant uuid;
   lease_ttl_ms bigint;
   timeout_ms bigint := extract(epoch FROM current_setting('idle_in_transaction_session_timeout')::interval) * 1000;
 BEGIN
@@ -18,20 +26,25 @@ BEGIN
     RAISE 'distlock: this lock has no ticket, because its manager does not keep its locks in PostgreSQL'
       USING ERRCODE = '22023', HINT = 'Connect the LockManager to this database.';
   -- The length of a grant is tested below, because `{32}` would make this expression four times as expensive.
-  ELSIF (ticket ~ '^distlock1,[0-9]*,[0-9a-f]*(?:,[+]?[0-9a-f]+:[0-9a-f]+)+$') IS NOT TRUE THEN
+  ELSIF (ticket ~ '^distlock1,[0-9]*,[0-9a-f]*(?:,[+?]?!?-?[0-9a-f]+:[0-9a-f]+(?::[0-9]+:[0-9a-f]*)?)+$') IS NOT TRUE THEN
     RAISE 'distlock: invalid ticket' USING ERRCODE = '22023', HINT = 'Pass the result of LockGuard::ticket.';
   END IF;
   FOREACH part IN ARRAY (string_to_array(ticket, ','))[4:] LOOP
     IF octet_length(split_part(part, ':', 2)) <> 32 THEN
       RAISE 'distlock: invalid ticket' USING ERRCODE = '22023', HINT = 'Pass the result of LockGuard::ticket.';
     END IF;
-    lock_key := decode(ltrim(split_part(part, ':', 1), '+'), 'hex');
+    lock_key := decode(ltrim(split_part(part, ':', 1), '+?!-'), 'hex');
+    lease_grant := split_part(part, ':', 2);
     -- `FOR KEY SHARE` blocks a delete, but not a renewal. The expiry is not compared, because an old snapshot
     -- does not see renewals, and because the guarantee must not depend on a clock.
     SELECT ttl_ms INTO lease_ttl_ms FROM distlock.leases
-    WHERE id = sha256(lock_key) AND grant_id = right(part, 32)::uuid AND NOT is_released
+    WHERE id = sha256(lock_key) AND grant_id = lease_grant AND NOT is_released
     FOR KEY SHARE;
     IF NOT FOUND THEN
+      -- Above READ COMMITTED, the snapshot cannot tell a lease that was granted later from one that was deleted earlier.
+      CONTINUE WHEN starts_with(part, '?')
+        AND current_setting('transaction_isolation') IN ('repeatable read', 'serializable')
+        AND NOT EXISTS (SELECT FROM distlock.leases WHERE id = sha256(lock_key) AND grant_id = lease_grant);
       -- The message is printable ASCII. A control character could forge a line in a log, and a character that the
       -- client's encoding lacks would turn this error into another.
       RAISE 'distlock: the lock on "%" was lost', (
@@ -43,9 +56,14 @@ BEGIN
         ERRCODE = 'DL001',
         HINT = 'This also happens if the transaction began before the lock was acquired, '
           'or if the locks are in another database.';
-    ELSIF NOT starts_with(part, '+') THEN
+    ELSIF left(part, 1) NOT IN ('+', '?') THEN
       -- Zero means no timeout, and the setting is a 32-bit number.
       timeout_ms := least(nullif(timeout_ms, 0), greatest(lease_ttl_ms, 1000), 2147483647);
+    END IF;
+    IF strpos(part, '!') > 0 THEN
+      -- Lets the library warn if it records the work while this transaction is open. This is not the lock of
+      -- `distlock.done`, which would prevent the record.
+      PERFORM pg_advisory_xact_lock_shared(uuid_hash_extended(lease_grant, 1));
     END IF;
   END LOOP;
   -- The transaction now keeps the key, so the server must end it if the holder stalls, either between
@@ -56,32 +74,44 @@ BEGIN
   RETURN true;
 END $$;
 
--- For the user's transaction. Checks the ticket, and stores the completion record of the ticket's first lease together
--- with the work. `result` is the JSON of the value to replay.
+-- For the user's transaction. Checks the ticket, and stores its completion records together with the work.
+-- `result` is the JSON of the value to replay.
 CREATE OR REPLACE FUNCTION distlock.done(ticket text, result text DEFAULT NULL) RETURNS boolean
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET enable_seqscan = off AS $$
 DECLARE
-  window_ms text := split_part(ticket, ',', 2);
-  fingerprint text := split_part(ticket, ',', 3);
-  part text := ltrim(split_part(ticket, ',', 4), '+');
+  parts constant text[] := (string_to_array(ticket, ','))[4:];
+  fields text[];
+  lease_grant uuid;
 BEGIN
   PERFORM distlock.check(ticket);
-  IF window_ms = '' THEN
+  IF split_part(ticket, ',', 2) = '' THEN
     RAISE 'distlock: distlock.done requires a lock with `once`'
       USING ERRCODE = '22023', HINT = 'Add `once` to the lock, or use `commit` or distlock.check instead.';
   END IF;
-  -- Shows the library that this transaction is open, so that the library stores no record for work that can still
-  -- be rolled back.
-  PERFORM pg_advisory_xact_lock_shared(uuid_hash_extended(right(part, 32)::uuid, 0));
-  INSERT INTO distlock.completions (expires_at, grant_id, id, key, owner, result)
-  SELECT
-    clock_timestamp() + window_ms::bigint * interval '1 ms',
-    lease.grant_id,
-    lease.id,
-    lease.key,
-    lease.owner,
-    decode(fingerprint, 'hex') || coalesce(convert_to(chr(10) || done.result, 'UTF8'), '')
-  FROM distlock.leases AS lease
-  WHERE lease.id = sha256(decode(split_part(part, ':', 1), 'hex')) AND lease.grant_id = right(part, 32)::uuid;
+  FOR place IN 1 .. cardinality(parts) LOOP
+    -- The marks and the key, the grant, the window, and the fingerprint.
+    fields := string_to_array(parts[place], ':');
+    IF place = 1 THEN
+      fields := fields[:2] || split_part(ticket, ',', 2) || split_part(ticket, ',', 3);
+    END IF;
+    CONTINUE WHEN cardinality(fields) = 2;
+    lease_grant := fields[2];
+    -- Shows the library that this transaction is open, so that the library stores no record for work that can still
+    -- be rolled back.
+    PERFORM pg_advisory_xact_lock_shared(uuid_hash_extended(lease_grant, 0));
+    INSERT INTO distlock.completions (expires_at, grant_id, id, key, owner, result)
+    SELECT
+      clock_timestamp() + fields[3]::bigint * interval '1 ms',
+      lease.grant_id,
+      lease.id,
+      lease.key,
+      lease.owner,
+      decode(fields[4], 'hex')
+        || coalesce(CASE WHEN strpos(fields[1], '-') = 0 THEN convert_to(chr(10) || done.result, 'UTF8') END, '')
+    FROM distlock.leases AS lease
+    WHERE lease.id = sha256(decode(ltrim(fields[1], '+?!-'), 'hex')) AND lease.grant_id = lease_grant
+      -- A function with two guards can commit twice. Only a repeat of the first record is a mistake.
+      AND (place = 1 OR NOT EXISTS (SELECT FROM distlock.completions WHERE id = lease.id AND grant_id = lease_grant));
+  END LOOP;
   RETURN true;
 END $$;

@@ -1,14 +1,25 @@
 -- Reads and writes the completion records of `once`.
 
--- Identifies this run of the server. The result changes with every event that can lose a commit: a start, a failover,
--- and the recovery after one backend has crashed, which only changes the second part.
+-- Describes this run of the server, as `<history>;<start>;<is synchronous>`. `ServerRun` in the client parses it.
+--
+-- The history changes with a failover, which can lose any commit. The start changes with a restart, which can lose
+-- asynchronous commits, and with the recovery after one backend has crashed, which only changes its second word. The
+-- last part is `t` if a commit of the caller would wait for the disk.
 CREATE OR REPLACE FUNCTION distlock.server_run_@() RETURNS text
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+  started text := extract(epoch FROM pg_postmaster_start_time());
+  history text;
 BEGIN
-  RETURN format('%s %s', extract(epoch FROM pg_postmaster_start_time()), pg_last_wal_replay_lsn());
-EXCEPTION WHEN feature_not_supported OR insufficient_privilege THEN
-  -- A hosted service may not offer the functions for WAL.
-  RETURN extract(epoch FROM pg_postmaster_start_time());
+  BEGIN
+    started := format('%s %s', started, pg_last_wal_replay_lsn());
+    -- The name of a WAL file starts with its timeline.
+    history := format('%s %s', (pg_control_system()).system_identifier, left(pg_walfile_name(pg_current_wal_lsn()), 8));
+  EXCEPTION WHEN feature_not_supported OR insufficient_privilege OR object_not_in_prerequisite_state THEN
+    -- A hosted service may not offer these functions. Every restart then counts as a failover.
+    history := started;
+  END;
+  RETURN format('%s;%s;%s', history, started, current_setting('synchronous_commit') <> 'off');
 END $$;
 
 -- Reads the key's completion record. Replies as `describe_record_@` does, or `no`.
@@ -21,10 +32,11 @@ BEGIN
   reply := coalesce(reply, 'no');
 END $$;
 
--- Stores the completion record of a lease, unless the work may not have been committed. `expected_run` is the run of
--- the server that the work was committed on, or NULL if the work does not depend on this database.
+-- Stores the completion record of a lease, unless the work may not have been committed. `expected_run` is what
+-- `server_run_@` must still start with, or NULL if the work does not depend on this database.
 --
--- Replies `yes`, `in_transaction` or `restarted`.
+-- Replies `yes`, `in_transaction` or `restarted`, or `before_commit` if it has stored the record while a transaction
+-- that has checked the lease is open.
 CREATE OR REPLACE FUNCTION distlock.create_record_@(
   key_id bytea, lock_key bytea, caller text, moment timestamptz, lease_grant uuid, window_ms bigint, payload bytea,
   expected_run text
@@ -35,7 +47,7 @@ BEGIN
   IF NOT pg_try_advisory_xact_lock(uuid_hash_extended(lease_grant, 0)) THEN
     RETURN 'in_transaction';
   END IF;
-  IF expected_run <> distlock.server_run_@()
+  IF expected_run IS NOT NULL AND NOT starts_with(distlock.server_run_@(), expected_run)
     AND NOT EXISTS (SELECT FROM distlock.completions WHERE id = key_id AND owner = caller)
   THEN
     RETURN 'restarted';
@@ -44,11 +56,13 @@ BEGIN
   DELETE FROM distlock.completions WHERE id = key_id;
   INSERT INTO distlock.completions (expires_at, grant_id, id, key, owner, result)
   VALUES (moment + window_ms * interval '1 ms', lease_grant, key_id, lock_key, caller, payload);
-  RETURN 'yes';
+  -- `distlock.check` holds this lock until its transaction ends.
+  RETURN CASE WHEN pg_try_advisory_xact_lock(uuid_hash_extended(lease_grant, 1)) THEN 'yes' ELSE 'before_commit' END;
 END $$;
 
 -- Looks for the record that the caller's transaction has committed, and sets its result to `payload` unless that is
--- NULL. Never creates a record. Replies `missing`, `same`, or `changed` with the result that was replaced.
+-- NULL. Never creates a record. Replies `missing`, `in_transaction` if that transaction is still open, `same`, or
+-- `changed` with the result that was replaced.
 CREATE OR REPLACE FUNCTION distlock.correct_record_@(
   key_id bytea, caller text, payload bytea, OUT reply text, OUT replaced bytea
 )
@@ -57,7 +71,12 @@ BEGIN
   SELECT CASE WHEN result <> payload THEN result END INTO replaced
   FROM distlock.completions WHERE id = key_id AND owner = caller;
   IF NOT FOUND THEN
-    reply := 'missing';
+    reply := CASE
+      WHEN NOT pg_try_advisory_xact_lock((
+        SELECT uuid_hash_extended(grant_id, 0) FROM distlock.leases WHERE id = key_id AND owner = caller LIMIT 1
+      )) THEN 'in_transaction'
+      ELSE 'missing'
+    END;
   ELSIF replaced IS NULL THEN
     reply := 'same';
   ELSE

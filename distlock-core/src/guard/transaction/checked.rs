@@ -1,0 +1,98 @@
+//! Collects the locks that a transaction checks, and the completion records that it stores.
+
+use std::sync::{Arc, atomic::Ordering::Relaxed};
+
+use crate::{
+    engine::lease::{Lease, Progress, Relation, TicketState},
+    guard::{LockGuard, call_chain},
+    store::grant::ServerRun,
+};
+
+/// A guard, and the other leases of its manager that a commit through the guard runs under.
+pub(super) struct CheckedLocks<'a> {
+    guard: &'a LockGuard,
+    state: &'a TicketState,
+    others: Vec<(Arc<Lease>, Relation)>,
+}
+
+/// A completion record for `distlock.done` to store.
+pub(super) struct Record {
+    pub(super) lease: Arc<Lease>,
+    /// Whether the record holds the result that `distlock.done` gets.
+    pub(super) takes_result: bool,
+}
+
+impl Record {
+    pub(super) fn leave_to_transaction(&self, progress: Progress) {
+        if let Some(state) = &self.lease.grant {
+            state.leave_record_to_transaction(progress);
+        }
+    }
+}
+
+impl<'a> CheckedLocks<'a> {
+    /// Collects the locks that the guard's function runs under. Returns `None` if the guard is not in PostgreSQL.
+    pub(super) fn of(guard: &'a LockGuard) -> Option<Self> {
+        let state = guard.lease.grant.as_deref()?;
+        Some(Self { guard, state, others: state.running_neighbours() })
+    }
+
+    /// Adds the locks that the current code runs under, which include those of a callee that was passed the guard.
+    pub(super) fn with_call_chain(mut self) -> Self {
+        for (lease, relation) in call_chain::around_commit(&self.guard.keeper.manager) {
+            if self.guard.guards().any(|own| Arc::ptr_eq(&own.lease, &lease)) {
+                continue;
+            }
+            match self.others.iter_mut().find(|(other, _)| Arc::ptr_eq(other, &lease)) {
+                // A detached function can return its guard to the caller.
+                Some((_, known @ Relation::DetachedCaller)) => *known = relation,
+                Some(_) => {}
+                None => self.others.push((lease, relation)),
+            }
+        }
+        self
+    }
+
+    /// Returns the leases to check. The guard's own leases have no relation.
+    pub(super) fn leases(&self) -> impl Iterator<Item = (&Lease, Option<Relation>)> {
+        let others = self.others.iter().filter(|(_, relation)| *relation != Relation::DetachedCaller);
+        let others = others.map(|(lease, relation)| (&**lease, Some(*relation)));
+        self.guard.leases().map(|lease| (lease, None)).chain(others)
+    }
+
+    /// Returns the leases with `once` of the guard, and then those of its function's other attributes.
+    fn function_onces(&self) -> impl Iterator<Item = &Arc<Lease>> {
+        let attributes = self.others.iter().filter(|(_, relation)| *relation == Relation::SameFunction);
+        let leases = self.guard.guards().map(|guard| &guard.lease).chain(attributes.map(|(lease, _)| lease));
+        leases.filter(|lease| lease.options.once.is_some())
+    }
+
+    pub(super) fn first_once(&self) -> Option<&Arc<Lease>> {
+        self.function_onces().next()
+    }
+
+    /// Returns the records of `commit_done`, without results: the first `once`, and every other `once` of the function
+    /// that has no guard to commit it with.
+    pub(super) fn records(&self) -> Vec<Record> {
+        let has_guard =
+            |lease: &Lease| lease.grant.as_ref().is_some_and(|state| state.is_named.load(Relaxed));
+        let others = self.function_onces().skip(1).filter(|lease| !has_guard(lease));
+        let leases = self.first_once().into_iter().chain(others);
+        leases.map(|lease| Record { lease: Arc::clone(lease), takes_result: false }).collect()
+    }
+
+    /// Ties every `once` around the commit, also across `detach`, to the run of the server that commits the work.
+    pub(super) fn add_commit(&self, run: &ServerRun) {
+        let leases = self.guard.leases().chain(self.others.iter().map(|(lease, _)| &**lease));
+        let onces = leases.filter(|lease| lease.options.once.is_some());
+        for state in onces.filter_map(|lease| lease.grant.as_ref()) {
+            state.add_commit(run, run.until_commit_is_lost());
+        }
+    }
+
+    /// Like [`add_commit`](Self::add_commit) for a ticket, which cannot query its transaction. The manager's session
+    /// stands in for it. If the server has restarted unnoticed, this errs towards storing no record.
+    pub(super) fn add_unseen_commit(&self) {
+        self.add_commit(&self.state.grant.database.latest_run());
+    }
+}
