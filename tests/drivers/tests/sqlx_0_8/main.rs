@@ -1,0 +1,48 @@
+//! The manual's wrapper for sqlx 0.8. The page's other code needs sqlx 0.9, so the wrapper cannot be a doctest.
+
+use std::time::Duration;
+
+use distlock::LockManager;
+use futures_util::FutureExt;
+use sqlx_0_8 as sqlx;
+use test_support::PostgresServer;
+
+include!("wrapper.rs");
+
+#[test]
+fn the_manual_shows_this_wrapper() {
+    assert!(include_str!("../../../../docs/postgres.md").contains(include_str!("wrapper.rs")));
+}
+
+async fn insert(db: &mut sqlx::PgConnection) -> Checked<'_> {
+    let mut tx = db.begin().await.unwrap();
+    sqlx::query("INSERT INTO payments DEFAULT VALUES").execute(&mut *tx).await.unwrap();
+    Checked(tx)
+}
+
+#[tokio::test]
+async fn the_wrapper_rejects_a_stale_or_ended_transaction_and_commits_a_valid_one() {
+    let server = PostgresServer::start();
+    server.execute("CREATE TABLE payments (id serial)").await;
+    let count = async |table: &str| server.value::<i64>(&format!("SELECT count(*) FROM {table}")).await;
+    let locks = LockManager::connect(server.url()).await.unwrap();
+    let mut db = sqlx::PgConnection::connect(&server.url()).await.unwrap();
+
+    let stale = locks.lock("account").acquire().await.unwrap();
+    locks.break_lock(&locks.inspect("account").await.unwrap().unwrap()).await.unwrap();
+    stale.commit(insert(&mut db).await).await.unwrap_err();
+    assert!(!stale.is_held());
+
+    let lock = locks.lock("payment").once(Duration::from_secs(600)).acquire().await.unwrap();
+    let mut ended = insert(&mut db).await;
+    assert!(ended.0.begin().now_or_never().is_none());
+    let error = lock.commit_done(ended, ()).await.unwrap_err();
+    assert!(error.to_string().contains("rolled back"), "{error}");
+    assert_eq!((count("payments").await, count("distlock.completions").await), (0, 0));
+
+    let mut db = sqlx::PgConnection::connect(&server.url()).await.unwrap();
+    let mut tx = insert(&mut db).await;
+    lock.check(&mut tx).await.unwrap();
+    lock.commit_done(tx, ()).await.unwrap();
+    assert_eq!((count("payments").await, count("distlock.completions").await), (1, 1));
+}
