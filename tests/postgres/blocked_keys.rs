@@ -1,13 +1,15 @@
-//! One key's trouble stays with that key, although all keys share a connection and its batches.
+//! One key's trouble stays with that key, although all keys share a connection and its batches. A key that is only
+//! busy starves no process.
 
-use std::{future::ready, time::Duration};
+use std::{cell::Cell, future::ready, time::Duration};
 
-use distlock::{Acquired, OwnerToken, Store, StoreFuture};
+use distlock::{Acquired, LockManager, OwnerToken, PostgresStore, Store, StoreFuture};
 use futures_util::{
     FutureExt,
     future::{join_all, try_join_all},
 };
 use test_support::in_time;
+use tokio::time::sleep;
 
 use super::{
     LONG, SOON,
@@ -91,4 +93,80 @@ async fn a_call_for_a_key_that_stays_blocked_fails_with_the_cause() {
     assert!(error.to_string().contains("another transaction has locked"), "{error}");
     operator.rollback().await;
     lock.renew().await.unwrap();
+}
+
+/// If a retry waited for each of these keys, it would exceed the response timeout, and fail every key.
+#[tokio::test]
+async fn many_keys_behind_a_stuck_commit_fail_no_other_key() {
+    let db = Database::start().await;
+    let store = PostgresStore::open(&format!("{}?response_timeout=4s", db.server.url())).unwrap();
+    let holder = hold(&store, "held").await;
+    // These are the locks that another process's batch holds until it has committed.
+    db.execute(
+        "SELECT pg_advisory_lock(1684824939, get_byte(id, 0) * 256 + get_byte(id, 1))
+        FROM generate_series(1, 64) AS n, sha256(('shop:stuck:' || n)::bytea) AS id",
+    )
+    .await;
+
+    let acquire = |n| store.acquire(&key(&format!("stuck:{n}")), &OwnerToken::random(), LONG, false);
+    let mut stuck = join_all((1..=64).map(acquire));
+    let results = loop {
+        if let Some(results) = (&mut stuck).now_or_never() {
+            break results;
+        }
+        let owner = hold(&store, "free").await;
+        assert!(store.renew(&key("held"), &holder, LONG).await.unwrap());
+        assert!(store.release(&key("free"), &owner).await.unwrap());
+        sleep(Duration::from_millis(10)).await;
+    };
+    for error in results.into_iter().map(Result::unwrap_err) {
+        assert!(error.to_string().contains("another transaction has locked"), "{error}");
+    }
+}
+
+/// Makes the commit of each grant take 5 ms, and stall while the fixture's connection holds the advisory lock 7.
+const SLOW_GRANTS: &str = "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql SET lock_timeout = 0
+    AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(7), pg_sleep(0.005); RETURN NULL; END';
+    CREATE CONSTRAINT TRIGGER slow AFTER INSERT ON distlock.leases INITIALLY DEFERRED
+    FOR EACH ROW EXECUTE FUNCTION slow()";
+
+/// Repeats `call` in two tasks of each of six managers, and checks that each manager gets a share of the calls.
+///
+/// Only half of the managers see the stall. The others never leave the server's queue, and so keep the key busy.
+async fn assert_that_no_manager_starves(call: impl AsyncFn(&LockManager)) {
+    const MOST_CALLS: u32 = 80;
+    let db = Database::start().await;
+    let managers = join_all((0..6).map(|_| db.manager())).await;
+    let counts = [const { Cell::new(0) }; 6];
+    let repeat = async |at: usize| {
+        while counts.iter().all(|count| count.get() < MOST_CALLS) {
+            call(&managers[at]).await;
+            counts[at].set(counts[at].get() + 1);
+        }
+    };
+    db.execute(SLOW_GRANTS).await;
+    db.execute("SELECT pg_advisory_lock(7)").await;
+    let after_the_stall = async {
+        db.wait_for_count("pg_locks WHERE objid = 7 AND objsubid = 1 AND NOT granted", 1).await;
+        // The stall outlasts the lock timeouts of the other two managers.
+        sleep(Duration::from_millis(400)).await;
+        db.execute("SELECT pg_advisory_unlock(7)").await;
+        join_all([3, 3, 4, 4, 5, 5].map(&repeat)).await;
+    };
+    tokio::join!(join_all([0, 0, 1, 1, 2, 2].map(&repeat)), after_the_stall);
+
+    let counts = counts.map(Cell::into_inner);
+    assert!(counts.iter().all(|&count| count >= MOST_CALLS / 4), "calls per manager: {counts:?}");
+}
+
+#[tokio::test]
+async fn no_manager_starves_on_a_busy_reader_key() {
+    assert_that_no_manager_starves(async |locks| locks.lock("busy").shared().run(async {}).await.unwrap())
+        .await;
+}
+
+#[tokio::test]
+async fn no_manager_starves_on_a_busy_semaphore() {
+    assert_that_no_manager_starves(async |locks| locks.lock("busy").permits(20).run(async {}).await.unwrap())
+        .await;
 }

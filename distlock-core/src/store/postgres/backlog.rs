@@ -6,7 +6,8 @@
 //!   it.
 //! - All other operations keep their order.
 //! - An operation that the server could not run, because another transaction has locked its key, steps aside. The later
-//!   operations for that key line up behind it, and all other keys carry on.
+//!   operations for that key line up behind it, and all other keys carry on. Each retry waits on the server for one of the
+//!   blocked keys, which [`choose_awaited_key`] picks.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -14,7 +15,7 @@ use tokio::{sync::oneshot, time::Instant};
 
 use super::{
     errors,
-    operation::{Action, Operation},
+    operation::{Action, KeyId, Operation},
     reply::Reply,
 };
 use crate::{types::error::StoreError, util::backoff::Backoff};
@@ -36,6 +37,10 @@ pub(super) struct Job {
     reply: oneshot::Sender<Result<Reply, StoreError>>,
     /// When the job started to wait for the server.
     since: Instant,
+    /// Whether the latest attempt got the key's slot, and then met a locked row.
+    pub(super) has_locked_rows: bool,
+    /// How many batches have waited for the key's slot on behalf of this job.
+    slot_waits: u32,
 }
 
 impl Job {
@@ -86,7 +91,13 @@ impl Backlog {
 
     pub(super) fn push(&mut self, (operation, reply): Request) {
         let queue = if operation.action == Action::Renew { &mut self.renewals } else { &mut self.others };
-        queue.push_back(Job { operation, reply, since: Instant::now() });
+        queue.push_back(Job {
+            operation,
+            reply,
+            since: Instant::now(),
+            has_locked_rows: false,
+            slot_waits: 0,
+        });
     }
 
     /// Returns when the next batch can be sent, or `None` if there is no job.
@@ -105,6 +116,11 @@ impl Backlog {
 
     pub(super) fn has_blocked(&self) -> bool {
         !self.blocked.is_empty()
+    }
+
+    /// Returns whether the latest batch consists of blocked operations.
+    pub(super) fn is_retrying(&self) -> bool {
+        self.latest == Queue::Blocked
     }
 
     /// Takes the next batch, which can be empty.
@@ -182,6 +198,23 @@ impl Backlog {
     }
 }
 
+/// Picks the key for whose slot a batch of blocked operations waits on the server.
+///
+/// Other processes can keep a busy key's slot locked without a gap, so a retry that does not join their queue starves.
+/// But every wait delays this process's other keys, so a batch only waits for one key, and the keys take turns. A key
+/// with locked rows gets no turn, because its slot is not the obstacle.
+pub(super) fn choose_awaited_key(batch: &mut [Job]) -> Option<KeyId> {
+    let needs_slot = |job: &Job| job.operation.owner.is_some();
+    let is_candidate = |&at: &usize| {
+        let job = &batch[at];
+        let is_ahead = |earlier: &Job| needs_slot(earlier) && job.operation.follows(&earlier.operation);
+        needs_slot(job) && !job.has_locked_rows && !batch[..at].iter().any(is_ahead)
+    };
+    let chosen = (0..batch.len()).filter(is_candidate).min_by_key(|&at| batch[at].slot_waits)?;
+    batch[chosen].slot_waits += 1;
+    batch[chosen].operation.key_id
+}
+
 fn take_batch(queue: &mut VecDeque<Job>) -> Vec<Job> {
     let mut bytes = 0;
     let fits = |job: &&Job| {
@@ -244,6 +277,18 @@ mod tests {
             push(&mut backlog, Action::Acquire, "free");
         }
         assert!(turns[4..].contains(&Action::Acquire) && turns[4..].contains(&Action::Release));
+    }
+
+    #[test]
+    fn blocked_keys_take_turns_at_waiting_for_their_slot_unless_their_rows_are_locked() {
+        let mut backlog = Backlog::new(TIMEOUT);
+        for name in ["locked rows", "stuck", "stuck", "busy"] {
+            push(&mut backlog, Action::Release, name);
+        }
+        let mut batch = backlog.next_batch(Instant::now());
+        batch[0].has_locked_rows = true;
+        let [stuck, busy] = [1, 3].map(|at| batch[at].operation.key_id);
+        assert_eq!([(); 4].map(|()| choose_awaited_key(&mut batch)), [stuck, busy, stuck, busy]);
     }
 
     #[test]

@@ -30,7 +30,7 @@ pub(super) async fn lock(connection: &Connection) -> Result<(), StoreError> {
                 RAISE SQLSTATE 'DL000';
             EXCEPTION WHEN SQLSTATE 'DL000' THEN
             END;
-            IF replies[2:] <> ARRAY['yes', 'yes yes'] AND 'blocked' <> ALL (replies) THEN
+            IF replies[2:] <> ARRAY['yes', 'yes yes'] AND NOT replies && ARRAY['blocked', 'blocked_rows'] THEN
                 RAISE 'the lease was not found after it had been granted';
             END IF;
         END $$;

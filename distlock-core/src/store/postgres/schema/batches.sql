@@ -199,7 +199,9 @@ END $$;
 -- the first for its key.
 --
 -- A batch fails if it has to wait long for one key, as behind another process's slow commit. The client then sends it
--- again with `isolates`, which is slower, and replies `blocked` for just that key.
+-- again with `isolates`, which is slower, and skips just that key. The reply is `blocked_rows` if the key's slot was free
+-- but a row was locked, and otherwise `blocked`. With `isolates`, `slots` has at most one slot, and the batch waits for
+-- no other.
 --
 -- The tables are tiny when the plans are made, so sequential scans are disabled. Bitmap scans are too, because
 -- they do not mark the index entries of deleted rows as dead.
@@ -224,6 +226,7 @@ DECLARE
   i int;
   step record;
   blocked_ids bytea[] := '{}';
+  has_slot boolean;
   result_bytes bigint := 0;
   must_stop boolean := false;
   must_flush boolean := false;
@@ -234,6 +237,13 @@ BEGIN
   -- Only one batch at a time changes a slot, and a user's transaction never takes these locks. Each later statement takes
   -- a new snapshot, so it sees what the slot's previous batch has committed. An operation without a caller only reads.
   IF isolates THEN
+    -- The slot of a busy key is never free, so a batch only gets it by waiting in the lock's queue. This batch holds no
+    -- other slot yet, so it cannot deadlock here.
+    BEGIN
+      PERFORM pg_advisory_xact_lock(1684824939, unnest(slots));
+    EXCEPTION WHEN lock_not_available THEN
+      -- The loop below replies `blocked`.
+    END;
     PERFORM set_config('lock_timeout', '1ms', true);
     moment := clock_timestamp();
   ELSE
@@ -276,14 +286,16 @@ BEGIN
     ELSIF isolates THEN
       -- A block with an exception handler is a subtransaction, which is why other batches do without.
       BEGIN
+        has_slot := false;
         PERFORM pg_advisory_xact_lock(1684824939, distlock.slot_@(key_ids[i])) WHERE callers[i] IS NOT NULL;
+        has_slot := true;
         step := distlock.step_@(
           actions[i], key_ids[i], lock_keys[i], callers[i], leases_ms[i], permit_counts[i], lease_permits[i],
           are_fenced[i], waits_us[i], windows_ms[i], payloads[i], expected_runs[i], must_release[i], own_channel
         );
       EXCEPTION WHEN lock_not_available THEN
         blocked_ids := blocked_ids || key_ids[i];
-        replies[i] := 'blocked';
+        replies[i] := CASE WHEN has_slot THEN 'blocked_rows' ELSE 'blocked' END;
         CONTINUE;
       END;
     ELSE
