@@ -26,6 +26,7 @@ mod plans;
 mod resources;
 mod round_trips;
 mod several_records;
+mod shutdown;
 mod tickets;
 mod upgrades;
 mod view;

@@ -158,12 +158,17 @@ impl LockManager {
     /// lease runs out, the key is left to expire. This method returns when the store has confirmed the
     /// releases, or their TTLs have expired.
     ///
+    /// On PostgreSQL, the connection then closes in the background, even if clones of the manager remain, so a test
+    /// can drop its database. Methods that take no lock, such as [`inspect`](Self::inspect), still work, and
+    /// reconnect for as long as they need to.
+    ///
     /// # Edge cases
     /// - This method waits up to one [`response_timeout`](crate::LockManagerBuilder::response_timeout) (1 s
     ///   by default) for in-flight acquires and releases, and up to another for cleanup on other runtimes.
     /// - If an acquire got no response and reaches the server after the shutdown, its key stays locked until
     ///   the TTL expires.
     /// - If two calls to `shutdown` run concurrently, only the first waits for the locked functions to stop.
+    /// - If several managers share one `PostgresStore`, its connection stays open while another manager holds a lock.
     ///
     /// # Cancel safety
     /// If you drop the future, new calls are still rejected. A lease that has not been released yet is
@@ -209,6 +214,9 @@ impl LockManager {
         // Other runtimes may be stalled, so do not wait for them indefinitely.
         let others = future::join_all(keepers.iter().map(Keeper::wait_until_idle));
         let _ = timeout(self.inner.response_timeout, others).await;
+        // An acquire or a renewal that raced with the shutdown looks to the store like that of another manager, and would
+        // keep the connection open.
+        let _ = state.store.end_requests().await;
     }
 
     /// Shuts down gracefully: rejects new calls, waits for running work to finish, and then calls

@@ -458,8 +458,10 @@ pub trait Store: Send + Sync + 'static {
         Box::pin(ready(Diagnosis::default()))
     }
 
-    /// Called when a manager shuts down. Returns once the requests that are in flight now have finished or have been
-    /// cancelled, for a server that would keep running them after this process has exited.
+    /// Called at the start and at the end of a manager's shutdown. Returns once the requests that are in flight now have
+    /// finished or have been cancelled, for a server that would keep running them after this process has exited.
+    ///
+    /// The store may close its connection once it is idle, but must still serve later requests.
     #[doc(hidden)]
     fn end_requests(&self) -> StoreFuture<()> {
         Box::pin(ready(Ok(())))
