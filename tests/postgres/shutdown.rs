@@ -8,6 +8,7 @@ use test_support::{PostgresServer, eventually, in_time};
 use tokio::time::sleep;
 
 use super::{LONG, SOON, database::manager_at};
+use crate::wrapped_store::Wrapped;
 
 const BACKENDS: &str = "SELECT ARRAY(
     SELECT pid FROM pg_stat_activity WHERE datname = 'app' AND backend_type = 'client backend'
@@ -104,5 +105,14 @@ async fn a_shared_store_keeps_its_connection_for_the_other_manager() {
     assert_eq!(backends(&server).await, before);
 
     second.shutdown().await;
+    wait_until_closed(&server).await;
+}
+
+#[tokio::test]
+async fn a_shutdown_closes_the_connection_of_a_wrapped_store() {
+    let (server, url) = server_with_database().await;
+    let locks = manager_of(Wrapped(open(&url)));
+    locks.lock("key").run(async {}).await.unwrap();
+    locks.shutdown().await;
     wait_until_closed(&server).await;
 }

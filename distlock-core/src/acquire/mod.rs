@@ -392,6 +392,9 @@ impl Call<'_> {
             .fence
             .filter(|_| !owner.state.in_doubt && manager.capabilities.clock_fences)
             .and_then(|fence| manager.server_clock.drift(fence, granted.since, now));
+        if let Some(grant) = &grant {
+            manager.register_database(grant);
+        }
         let lease = Lease::new(self.key, self.options, owner, granted, grant, drift, now);
         if lease.status(now).is_err() {
             return Ok(None);

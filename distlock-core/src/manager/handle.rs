@@ -169,6 +169,8 @@ impl LockManager {
     ///   the TTL expires.
     /// - If two calls to `shutdown` run concurrently, only the first waits for the locked functions to stop.
     /// - If several managers share one `PostgresStore`, its connection stays open while another manager holds a lock.
+    /// - If a custom store wraps a `PostgresStore`, the connection only closes if this manager has acquired a lock.
+    ///   Otherwise it closes after a minute without a request, or when the store is dropped.
     ///
     /// # Cancel safety
     /// If you drop the future, new calls are still rejected. A lease that has not been released yet is
@@ -204,7 +206,7 @@ impl LockManager {
             }
         };
         let releases = future::join_all(keepers.iter().flat_map(Keeper::give_up_all).map(release));
-        let _ = future::join(releases, state.store.end_requests()).await;
+        future::join(releases, state.end_requests()).await;
         // Each in-flight call finishes when it gets its response, and leaves any cleanup to a keeper. The
         // timeout is needed because the call's task may be stalled.
         let _ = timeout(self.inner.response_timeout, state.calls.wait_until_none()).await;
@@ -216,7 +218,7 @@ impl LockManager {
         let _ = timeout(self.inner.response_timeout, others).await;
         // An acquire or a renewal that raced with the shutdown looks to the store like that of another manager, and would
         // keep the connection open.
-        let _ = state.store.end_requests().await;
+        state.end_requests().await;
     }
 
     /// Shuts down gracefully: rejects new calls, waits for running work to finish, and then calls

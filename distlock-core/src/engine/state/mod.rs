@@ -6,15 +6,23 @@
 
 use std::{
     fmt,
-    sync::atomic::{AtomicU8, AtomicU64, Ordering},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicU8, AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
+use futures_util::future::{join, join_all};
 use tokio::time::Instant;
 
 use crate::{
     engine::{lease::Lease, wait_queue::WaitQueue},
-    store::{Capabilities, Store, StoreFuture, retry::send_with_retries},
+    store::{
+        Capabilities, Store, StoreFuture,
+        grant::{Database, Grant},
+        retry::send_with_retries,
+    },
     telemetry::events,
     types::{
         clock::Moment,
@@ -23,7 +31,7 @@ use crate::{
         options::Release,
         token::{Label, OwnerToken},
     },
-    util::sync::Count,
+    util::sync::{Count, Mutex},
 };
 
 mod server_clock;
@@ -38,6 +46,8 @@ const MIN_KEEP_TIME: Duration = Duration::from_millis(1);
 /// The state shared by a manager, its keepers and its guards.
 pub(crate) struct ManagerState {
     pub(crate) store: Box<dyn Store>,
+    /// The PostgreSQL stores that have granted a lease. If `store` is a wrapper, a shutdown only reaches them from here.
+    databases: Mutex<Vec<Weak<dyn Database>>>,
     pub(crate) capabilities: Capabilities,
     /// The label in this manager's owner tokens, or `None` to use the process's label.
     pub(crate) label: Option<Label>,
@@ -70,6 +80,7 @@ impl ManagerState {
         Self {
             capabilities: Capabilities::of(&*store),
             store,
+            databases: Mutex::default(),
             label,
             failed_releases: AtomicU64::new(0),
             server_clock: ServerClock::default(),
@@ -88,6 +99,22 @@ impl ManagerState {
     /// Advances to `phase`, unless the manager is already past it.
     pub(crate) fn enter(&self, phase: Phase) {
         self.phase.fetch_max(phase as u8, Ordering::SeqCst);
+    }
+
+    /// Registers the store that has issued `grant` for [`end_requests`](Self::end_requests).
+    pub(crate) fn register_database(&self, grant: &Grant) {
+        let (mut databases, database) = (self.databases.lock(), Arc::downgrade(&grant.database.0));
+        if !databases.iter().any(|known| known.ptr_eq(&database)) {
+            databases.retain(|known| known.strong_count() > 0);
+            databases.push(database);
+        }
+    }
+
+    /// Calls [`Store::end_requests`] on the store, and on the PostgreSQL stores that it wraps.
+    pub(crate) async fn end_requests(&self) {
+        let databases: Vec<_> = self.databases.lock().iter().filter_map(Weak::upgrade).collect();
+        let wrapped = join_all(databases.into_iter().map(Database::end_requests));
+        let _ = join(self.store.end_requests(), wrapped).await;
     }
 
     /// Creates the release command, which hands the key to the contender of `queue` if there is one. `queue`
