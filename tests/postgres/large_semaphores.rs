@@ -1,6 +1,7 @@
 //! Semaphores with more than 64 permits: their cost, repeated requests, and processes of version 1.
 
 use distlock::{Acquired, Enqueue, Key, OwnerToken, PostgresStore, Store};
+use test_support::VERSION_1;
 use tokio::time::Instant;
 
 use super::{
@@ -34,7 +35,7 @@ async fn cost(db: &Database, action: &str, caller: &str, permit_count: u32, perm
     db.execute("BEGIN").await;
     let before: i64 = db.value(ROWS_READ).await;
     let reply = format!(
-        "SELECT replies[1] FROM distlock.apply_2(
+        "SELECT replies[1] FROM distlock.apply_3(
             actions => '{{{action}}}', key_ids => ARRAY[sha256('shop:k')], lock_keys => '{{shop:k}}', callers => '{{{caller}}}',
             leases_ms => '{{600000}}', permit_counts => '{{{permit_count}}}', lease_permits => '{{{permit}}}',
             are_fenced => '{{f}}', waits_us => '{{0}}', windows_ms => NULL, payloads => NULL, expected_runs => NULL,
@@ -173,6 +174,7 @@ async fn version_1(db: &Database, operation: &str, owner: &str, number: i64) -> 
 #[tokio::test]
 async fn version_1_shares_the_permits_below_64_and_leaves_the_others_alone() {
     let db = Database::start().await;
+    db.execute(&format!("{VERSION_1}; {}", PostgresStore::SCHEMA)).await;
     let semaphore = || db.locks.lock("k").permits(100);
     let mut guards = vec![semaphore().acquire().await.unwrap(), semaphore().acquire().await.unwrap()];
     assert!(guards[1].permit() >= 64, "the lower permits are left to version 1");

@@ -1,43 +1,37 @@
-//! Version 1 of the schema is a stored format. Databases keep its routines, and old processes keep calling them.
+//! Each version of the schema is a stored format. Databases keep its routines, and old processes keep calling them.
 
 use distlock::{HolderKind, LockError, PostgresStore};
-use test_support::PostgresServer;
+use test_support::{PostgresServer, VERSION_1, VERSION_2};
 
 use super::{
     LONG,
     database::{Database, LOST, is_busy, manager_at, sqlstate},
 };
 
-const VERSION_1: &str = include_str!("../../distlock-core/src/store/postgres/schema/version_1.sql");
 const TABLES: &str = include_str!("../../distlock-core/src/store/postgres/schema/tables.sql");
 
-/// A change of version 1 would never reach the databases that have it. Change the current routines instead.
+/// A database that has a version never runs its script again, so a change would not reach that database. To change a
+/// released statement, raise `schema::VERSION`, and add the released script to `tests/support/schemas`.
 #[tokio::test]
-async fn the_statements_of_version_1_have_not_changed() {
-    let lines = PostgresStore::SCHEMA.lines().map(str::trim);
-    let version_1: Vec<_> = lines
-        .skip_while(|line| !line.starts_with("-- The schema of distlock, version 1,"))
-        .take_while(|&line| line != "-- The end of version 1.")
-        .filter(|line| !line.is_empty() && !line.starts_with("--"))
-        .collect();
-    let db = Database::start().await;
-    let hash = db.sql.query_one("SELECT md5($1)", &[&version_1.join("\n")]).await.unwrap();
-    assert_eq!(hash.get::<_, &str>(0), "89303d553e714655695588d989ccf6ef");
-}
-
-/// A database that has version 2 never runs the script again. To change a statement, raise `schema::VERSION` too.
-#[tokio::test]
-async fn the_statements_of_version_2_have_not_changed() {
-    let lines = PostgresStore::SCHEMA.lines().map(str::trim);
-    let script: Vec<_> = lines.filter(|line| !line.is_empty() && !line.starts_with("--")).collect();
-    let db = Database::start().await;
-    let hash = db.sql.query_one("SELECT md5($1)", &[&script.join("\n")]).await.unwrap();
-    assert_eq!(hash.get::<_, &str>(0), "296f9924acc53da9c04e42c47f9c9b04");
+async fn the_statements_of_each_version_have_not_changed() {
+    let server = PostgresServer::start();
+    let client = server.client().await;
+    for (version, script, expected) in [
+        (1, VERSION_1, "89303d553e714655695588d989ccf6ef"),
+        (2, VERSION_2, "296f9924acc53da9c04e42c47f9c9b04"),
+        (3, PostgresStore::SCHEMA, "58142fb83301492f34ccd77b87f41a3f"),
+    ] {
+        let lines = script.lines().map(str::trim);
+        let statements: Vec<_> = lines.filter(|line| !line.is_empty() && !line.starts_with("--")).collect();
+        let hash = client.query_one("SELECT md5($1)", &[&statements.join("\n")]).await.unwrap();
+        assert_eq!(hash.get::<_, &str>(0), expected, "version {version}");
+    }
 }
 
 #[tokio::test]
 async fn what_a_process_of_version_1_has_stored_is_respected() {
     let db = Database::start().await;
+    db.execute(&format!("{VERSION_1}; {}", PostgresStore::SCHEMA)).await;
     let operations = [
         ("fenced", "writer", 1, "NULL"),
         ("read", "readers", -7, "NULL"),
@@ -95,7 +89,8 @@ async fn the_tables_are_exactly_those_of_version_1() {
     for (name, script) in [
         ("tables.sql", format!("CREATE SCHEMA distlock; {TABLES}")),
         ("an installation", PostgresStore::SCHEMA.to_owned()),
-        ("an upgrade", format!("{VERSION_1}; {}", PostgresStore::SCHEMA)),
+        ("an upgrade of version 1", format!("{VERSION_1}; {}", PostgresStore::SCHEMA)),
+        ("an upgrade of version 2", format!("{VERSION_2}; {}", PostgresStore::SCHEMA)),
     ] {
         assert_eq!(tables_after(&server, &script).await, version_1, "{name}");
     }

@@ -1,18 +1,12 @@
 //! The `holders` view, and how keys appear in SQL.
 
 use distlock::{OwnerToken, PostgresStore};
-use test_support::{eventually, in_time};
+use test_support::{VERSION_1, eventually, in_time};
 
 use super::{
     SOON,
     database::{Database, LOST, READ_COMMITTED, Transaction, enqueue, hold, manager_at},
 };
-
-/// Returns the frozen script of version 1.
-fn version_1() -> &'static str {
-    let start = PostgresStore::SCHEMA.find("-- The schema of distlock, version 1,").unwrap();
-    &PostgresStore::SCHEMA[start..PostgresStore::SCHEMA.find("-- The end of version 1.").unwrap()]
-}
 
 #[tokio::test]
 async fn keys_are_shown_as_typed_as_far_as_the_encoding_allows() {
@@ -82,11 +76,10 @@ async fn a_role_with_only_select_on_the_view_can_still_read_it_after_an_upgrade(
     db.execute(&format!(
         "DROP SCHEMA distlock CASCADE;
         ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON ROUTINES FROM PUBLIC;
-        {}
+        {VERSION_1}
         CREATE ROLE dashboard;
         GRANT USAGE ON SCHEMA distlock TO dashboard;
-        GRANT SELECT ON distlock.holders TO dashboard",
-        version_1()
+        GRANT SELECT ON distlock.holders TO dashboard"
     ))
     .await;
     let store = db.store().await;
@@ -105,7 +98,7 @@ async fn a_role_with_only_select_on_the_view_can_still_read_it_after_an_upgrade(
 async fn version_1_can_replace_the_view_and_the_next_connection_restores_it() {
     let db = Database::start().await;
     let _lock = db.acquire("\u{e9}").await;
-    db.execute(version_1()).await;
+    db.execute(VERSION_1).await;
     assert_eq!(db.value::<String>("SELECT key FROM distlock.holders").await, r"shop:\303\251");
     db.manager().await;
     assert_eq!(db.value::<String>("SELECT key FROM distlock.holders").await, "shop:\u{e9}");
@@ -114,7 +107,7 @@ async fn version_1_can_replace_the_view_and_the_next_connection_restores_it() {
 #[tokio::test]
 async fn an_upgrade_does_not_wait_for_a_transaction_that_has_read_the_view() {
     let db = Database::start().await;
-    db.execute(&format!("DROP SCHEMA distlock CASCADE; {}", version_1())).await;
+    db.execute(&format!("DROP SCHEMA distlock CASCADE; {VERSION_1}")).await;
     let report = db.begin(READ_COMMITTED).await;
     report.0.batch_execute("SELECT * FROM distlock.holders").await.unwrap();
 

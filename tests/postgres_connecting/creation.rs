@@ -1,7 +1,7 @@
 //! When a manager creates the schema, and who then owns it.
 
 use distlock::{CheckState, CheckSubject, LockError, LockManager, PostgresStore, StoreErrorKind};
-use test_support::PostgresServer;
+use test_support::{PostgresServer, VERSION_1, VERSION_2};
 
 use super::{
     assert_mentions, assert_works, config_error, connect, connect_error,
@@ -10,12 +10,6 @@ use super::{
 };
 
 pub(crate) const HAS_SCHEMA: &str = "SELECT to_regnamespace('distlock') IS NOT NULL";
-
-/// Returns the script with which the first release created the schema.
-fn version_1() -> &'static str {
-    let start = PostgresStore::SCHEMA.find("-- The schema of distlock, version 1,").unwrap();
-    &PostgresStore::SCHEMA[start..PostgresStore::SCHEMA.find("-- The end of version 1.").unwrap()]
-}
 
 /// Returns all roles that own the schema or anything in it.
 pub(crate) async fn owners(server: &PostgresServer) -> String {
@@ -32,7 +26,9 @@ async fn without_create_schema_nothing_is_created_or_upgraded() {
     let server = trusting_server(&["fsync=on"]);
     let url = server.url() + "?create_schema=false";
     let routines = "SELECT count(*) FROM pg_proc WHERE pronamespace = to_regnamespace('distlock')";
-    for (setup, reason) in [("", "is not set up"), (version_1(), "needs an upgrade")] {
+    for (setup, reason) in
+        [("", "is not set up"), (VERSION_1, "needs an upgrade"), (VERSION_2, "needs an upgrade")]
+    {
         server.execute(setup).await;
         let before: i64 = server.value(routines).await;
         let by_builder = patient(&server.url()).create_schema(false).connect().await.unwrap_err();
@@ -79,7 +75,7 @@ async fn a_publication_for_all_tables_prevents_the_creation_but_not_an_upgrade()
     assert_eq!(problems(&diagnose(&server.url()).await), [(CheckSubject::Schema, CheckState::Broken)]);
     assert!(!server.value::<bool>(HAS_SCHEMA).await);
 
-    server.execute(version_1()).await;
+    server.execute(VERSION_1).await;
     let columns = "SELECT count(*) FROM pg_attribute JOIN pg_class ON oid = attrelid
         WHERE relnamespace = 'distlock'::regnamespace AND relkind = 'r'";
     let before: i64 = server.value(columns).await;
@@ -100,7 +96,7 @@ async fn a_publication_of_other_tables_does_not_matter() {
 async fn creating_and_upgrading_do_not_wait_for_an_absent_standby() {
     let server = trusting_server(&["synchronous_standby_names=absent"]);
     patient(&server.url()).connect().await.unwrap();
-    let downgrade = format!("SET synchronous_commit = local; DROP SCHEMA distlock CASCADE; {}", version_1());
+    let downgrade = format!("SET synchronous_commit = local; DROP SCHEMA distlock CASCADE; {VERSION_1}");
     server.execute(&downgrade).await;
     patient(&server.url()).connect().await.unwrap();
 }
@@ -146,7 +142,7 @@ async fn a_role_that_cannot_act_as_the_databases_owner_keeps_the_schema() {
 async fn an_upgrade_keeps_the_owner_of_an_existing_schema() {
     let server = trusting_server(&[]);
     let roles = "CREATE ROLE app; ALTER DATABASE postgres OWNER TO app; CREATE ROLE v1 LOGIN IN ROLE app";
-    server.execute(&format!("{roles}; SET ROLE v1; {}", version_1())).await;
+    server.execute(&format!("{roles}; SET ROLE v1; {VERSION_1}")).await;
     connect(&server.url()).await;
     assert_eq!(owners(&server).await, "v1");
 }

@@ -12,6 +12,7 @@ mod certificates;
 mod creation;
 mod damage;
 mod diagnosis;
+mod earlier_versions;
 mod environment;
 mod fallback;
 mod hosts;

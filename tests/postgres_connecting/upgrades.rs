@@ -1,22 +1,22 @@
-//! Upgrading version 1 of the schema: who may do it, and who can use the result.
+//! Upgrading an earlier version of the schema: who may do it, and who can use the result.
 
 use distlock::{CheckState, CheckSubject, PostgresStore, StoreErrorKind};
 use futures_util::future::join_all;
-use test_support::{PostgresServer, in_time};
+use test_support::{PostgresServer, VERSION_1, VERSION_2, in_time};
 
 use super::{SOON, assert_mentions, connect, connect_error, kind, patient, trusting_server, url_as};
 
-const VERSION_1: &str = include_str!("../../distlock-core/src/store/postgres/schema/version_1.sql");
+const EARLIER_VERSIONS: [&str; 2] = [VERSION_1, VERSION_2];
 
-/// Starts a server with version 1, which belongs to `owner`. `member` has that role, and `app` only has the grants.
-async fn server_with_version_1() -> PostgresServer {
+/// Starts a server with a schema that belongs to `owner`. `member` has that role, and `app` only has the grants.
+pub(crate) async fn server_with(script: &str) -> PostgresServer {
     let server = trusting_server(&[]);
     server
         .execute(&format!(
             "CREATE ROLE owner LOGIN; CREATE ROLE member LOGIN IN ROLE owner; CREATE ROLE app LOGIN;
             CREATE SCHEMA distlock AUTHORIZATION owner;
             SET ROLE owner;
-            {VERSION_1};
+            {script};
             GRANT USAGE ON SCHEMA distlock TO app;
             GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA distlock TO app"
         ))
@@ -25,14 +25,14 @@ async fn server_with_version_1() -> PostgresServer {
 }
 
 /// Returns the distinct values of an expression over the routines of the schema.
-async fn of_routines(server: &PostgresServer, expression: &str) -> Vec<String> {
+pub(crate) async fn of_routines(server: &PostgresServer, expression: &str) -> Vec<String> {
     let routines = "pg_proc WHERE pronamespace = 'distlock'::regnamespace";
     server
         .value(&format!("SELECT ARRAY(SELECT DISTINCT ({expression})::text FROM {routines} ORDER BY 1)"))
         .await
 }
 
-async fn definitions(server: &PostgresServer) -> Vec<String> {
+pub(crate) async fn definitions(server: &PostgresServer) -> Vec<String> {
     of_routines(server, "proname || ' ' || md5(pg_get_functiondef(oid))").await
 }
 
@@ -45,13 +45,14 @@ async fn diagnose(url: &str) -> (CheckState, String) {
 
 #[tokio::test]
 async fn connect_upgrades_if_its_role_may_and_the_schema_keeps_its_owner() {
-    for role in ["owner", "member", "postgres"] {
-        let server = server_with_version_1().await;
-        let (url, version_1) = (url_as(&server, role, "postgres"), definitions(&server).await);
+    let roles = ["owner", "member", "postgres"];
+    for (script, role) in EARLIER_VERSIONS.into_iter().flat_map(|script| roles.map(|role| (script, role))) {
+        let server = server_with(script).await;
+        let (url, before) = (url_as(&server, role, "postgres"), definitions(&server).await);
         let (state, finding) = diagnose(&url).await;
         assert_eq!(state, CheckState::Ok, "{role}: {finding}");
         assert_mentions(&finding, "the first connection upgrades");
-        assert_eq!(definitions(&server).await, version_1, "a diagnosis changes nothing");
+        assert_eq!(definitions(&server).await, before, "a diagnosis changes nothing");
 
         connect(&url).await;
         assert_mentions(&diagnose(&url).await.1, "is set up");
@@ -67,7 +68,7 @@ async fn connect_upgrades_if_its_role_may_and_the_schema_keeps_its_owner() {
 
 #[tokio::test]
 async fn managers_of_different_roles_can_upgrade_together() {
-    let server = server_with_version_1().await;
+    let server = server_with(VERSION_1).await;
     let urls = ["owner", "member", "postgres"].map(|role| url_as(&server, role, "postgres"));
     for connected in join_all(urls.iter().cycle().take(12).map(|url| patient(url).connect())).await {
         connected.unwrap();
@@ -77,14 +78,16 @@ async fn managers_of_different_roles_can_upgrade_together() {
 
 #[tokio::test]
 async fn a_role_that_may_not_upgrade_fails_at_once_and_is_given_the_migration() {
-    for (role, setup) in [
-        ("app", ""),
-        ("app", "GRANT CREATE ON SCHEMA distlock TO app"),
-        ("owner", "REVOKE CREATE ON SCHEMA distlock FROM owner"),
+    for (script, role, setup) in [
+        (VERSION_1, "app", ""),
+        (VERSION_2, "app", ""),
+        (VERSION_1, "app", "GRANT CREATE ON SCHEMA distlock TO app"),
+        (VERSION_2, "app", "GRANT CREATE ON SCHEMA distlock TO app"),
+        (VERSION_1, "owner", "REVOKE CREATE ON SCHEMA distlock FROM owner"),
     ] {
-        let server = server_with_version_1().await;
+        let server = server_with(script).await;
         server.execute(setup).await;
-        let (url, version_1) = (url_as(&server, role, "postgres"), definitions(&server).await);
+        let (url, before) = (url_as(&server, role, "postgres"), definitions(&server).await);
         let error = connect_error(&url).await;
         assert_eq!(kind(&error), StoreErrorKind::Refused, "{error}");
         assert_mentions(&error, "needs an upgrade");
@@ -97,7 +100,7 @@ async fn a_role_that_may_not_upgrade_fails_at_once_and_is_given_the_migration() 
         let locks = patient(&url).build().unwrap();
         let error = in_time(SOON, locks.lock("report").wait_forever().acquire()).await.unwrap_err();
         assert_mentions(&error, &finding);
-        assert_eq!(definitions(&server).await, version_1);
+        assert_eq!(definitions(&server).await, before);
 
         server.execute(PostgresStore::SCHEMA).await;
         connect(&url).await;
@@ -105,15 +108,15 @@ async fn a_role_that_may_not_upgrade_fails_at_once_and_is_given_the_migration() 
 }
 
 #[tokio::test]
-async fn the_new_routines_get_the_grants_of_version_1_whatever_the_default_privileges_are() {
+async fn the_new_routines_get_the_grants_of_the_old_ones_whatever_the_default_privileges_are() {
     let only_app = r#"REVOKE EXECUTE ON ALL ROUTINES IN SCHEMA distlock FROM PUBLIC;
         CREATE ROLE "My-Pool"; GRANT EXECUTE ON ALL ROUTINES IN SCHEMA distlock TO app, "My-Pool";"#;
     let not_public =
         "ALTER DEFAULT PRIVILEGES FOR ROLE owner, postgres REVOKE EXECUTE ON ROUTINES FROM PUBLIC";
     let grantees = "ARRAY(SELECT DISTINCT grantee FROM aclexplode(coalesce(proacl, acldefault('f', proowner))) ORDER BY 1)";
     for (grants, defaults) in [(only_app, not_public), ("", not_public), (only_app, "")] {
-        for role in ["owner", "postgres"] {
-            let server = server_with_version_1().await;
+        for (script, role) in [(VERSION_1, "owner"), (VERSION_1, "postgres"), (VERSION_2, "owner")] {
+            let server = server_with(script).await;
             server.execute(&format!("{grants} {defaults}")).await;
             let before = of_routines(&server, grantees).await;
             connect(&url_as(&server, role, "postgres")).await;
@@ -126,7 +129,7 @@ async fn the_new_routines_get_the_grants_of_version_1_whatever_the_default_privi
 /// That happens when a service's old migration runs on a database that another service has already set up.
 #[tokio::test]
 async fn the_next_connect_repairs_what_a_late_script_of_version_1_has_replaced() {
-    let server = server_with_version_1().await;
+    let server = server_with(VERSION_1).await;
     connect(&server.url()).await;
     let current = definitions(&server).await;
     server.execute(VERSION_1).await;
@@ -149,7 +152,7 @@ async fn the_public_interface_of_a_later_version_is_not_downgraded() {
         AND (SELECT reloptions IS NOT NULL FROM pg_class WHERE oid = 'distlock.holders'::regclass)
         FROM pg_proc WHERE pronamespace = 'distlock'::regnamespace AND proname IN ('check', 'done')";
     // The later version may have skipped this one, whose routines are then missing.
-    for earlier_version in [VERSION_1, PostgresStore::SCHEMA] {
+    for earlier_version in [VERSION_1, VERSION_2, PostgresStore::SCHEMA] {
         let server = trusting_server(&[]);
         server.execute(&format!("{earlier_version}; {later_version}")).await;
         connect(&server.url()).await;

@@ -5,7 +5,7 @@ use std::process::Stdio;
 use distlock_core::PostgresStore;
 use reqwest::StatusCode;
 use serde_json::Value;
-use test_support::{PgBouncer, PostgresServer, eventually};
+use test_support::{PgBouncer, PostgresServer, VERSION_1, VERSION_2, eventually};
 
 use crate::{
     SOON,
@@ -14,8 +14,6 @@ use crate::{
     terminal::Screen,
     ui,
 };
-
-const VERSION_1: &str = include_str!("../../../distlock-core/src/store/postgres/schema/version_1.sql");
 
 const GRANTS: &str = "GRANT USAGE ON SCHEMA distlock TO app;
     GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA distlock TO app";
@@ -72,13 +70,13 @@ async fn schema_prints_the_script_without_a_url() {
 }
 
 #[tokio::test]
-async fn psql_can_run_the_printed_schema_twice_on_an_empty_database_and_on_version_1() {
+async fn psql_can_run_the_printed_schema_twice_on_an_empty_database_and_on_earlier_versions() {
     let script = outcome(&mut distlock(&["schema"])).await.stdout;
     let server = PostgresServer::start();
     server.execute("CREATE ROLE app LOGIN").await;
     // This role cannot install what the script has left out.
     let url = socket_url(&server, "app");
-    for earlier_version in ["", VERSION_1] {
+    for earlier_version in ["", VERSION_1, VERSION_2] {
         for options in [&["--single-transaction"][..], &[]] {
             server.execute(&format!("DROP SCHEMA IF EXISTS distlock CASCADE; {earlier_version}")).await;
             for round in 0..2 {

@@ -1,7 +1,7 @@
 //! The subcommands that take no lock leave PostgreSQL's schema as it is.
 
 use distlock_core::PostgresStore;
-use test_support::PostgresServer;
+use test_support::{PostgresServer, VERSION_1};
 
 use crate::{postgres::call, terminal::Screen, ui};
 
@@ -36,9 +36,7 @@ async fn without_a_schema_every_key_is_free_and_nothing_is_created() {
 async fn a_subcommand_that_takes_no_lock_neither_upgrades_version_1_nor_calls_its_keys_free() {
     let server = PostgresServer::start();
     let url = server.url();
-    let start = PostgresStore::SCHEMA.find("-- The schema of distlock, version 1,").expect("its start");
-    let end = PostgresStore::SCHEMA.find("-- The end of version 1.").expect("its end");
-    server.execute(&PostgresStore::SCHEMA[start..end]).await;
+    server.execute(VERSION_1).await;
     let routines: i64 = server.value(ROUTINES).await;
     for line in ["ls", "who order:42", "wait order:42 --timeout 10ms", "forget job", "break order:42 --yes"] {
         let outcome = call(&url, line).await;

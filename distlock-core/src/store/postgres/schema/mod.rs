@@ -7,10 +7,10 @@
 //! - `owner.sql` creates the schema for the database's owner.
 //! - `repair.sql` adds the constraints that an interrupted restore has left out.
 //! - `privileges.sql` gives new objects the owner and the grants of the existing ones.
-//! - `version_1.sql` is frozen. A process of version 1 runs that script if its routines are missing, which would
-//!   replace the public interface. So every later script installs version 1 first.
+//! - `stub.sql` keeps a process of version 1 from running its own script.
 //!
-//! To fix a released routine, edit it and raise [`VERSION`]. Running processes keep the routines that they know.
+//! To fix a released routine, edit it and raise [`VERSION`], which a patch release must not do. The script only installs
+//! its own version, and leaves the routines of earlier versions to the processes that call them.
 
 pub(super) mod errors;
 mod state;
@@ -18,7 +18,7 @@ mod state;
 pub(super) use state::{INSTALLED_PARTS, SchemaState};
 
 /// The current version. It replaces the `@` of each `_@` in the SQL.
-pub(super) const VERSION: u8 = 2;
+pub(super) const VERSION: u8 = 3;
 
 /// Concatenates SQL at compile time, and substitutes the version.
 macro_rules! versioned {
@@ -61,29 +61,10 @@ SELECT pg_catalog.pg_advisory_xact_lock(1684824939, -1);
     "
 -- The next part is skipped if a later version is installed, so that the public interface is never downgraded.
 DO $unless_newer$
-DECLARE
-  original_timeout constant text := pg_catalog.current_setting('lock_timeout');
 BEGIN IF NOT EXISTS (
   SELECT FROM pg_catalog.pg_proc JOIN pg_catalog.pg_namespace AS schema ON schema.oid = pronamespace
   WHERE nspname = 'distlock' AND proname ~ '^run_[0-9]+$' AND proname > 'run_@'
 ) THEN
-
--- Version 1 replaces the view, and so waits for every transaction that has read the view. If there is such a
--- transaction, version 1 is already installed.
-BEGIN
-PERFORM pg_catalog.set_config('lock_timeout', '250ms', true) WHERE pg_catalog.to_regclass('distlock.holders') IS NOT NULL;
-EXECUTE $version_1$
-
-",
-    include_str!("version_1.sql"),
-    "
--- The end of version 1.
-
-$version_1$;
-PERFORM pg_catalog.set_config('lock_timeout', original_timeout, true);
-EXCEPTION WHEN lock_not_available THEN
-  IF pg_catalog.to_regclass('distlock.holders') IS NULL THEN RAISE; END IF;
-END;
 
 EXECUTE $shared$
 
@@ -93,6 +74,8 @@ EXECUTE $shared$
     include_str!("repair.sql"),
     "\n",
     include_str!("public.sql"),
+    "\n",
+    include_str!("stub.sql"),
     "\n$shared$; END IF; END $unless_newer$;\n\n",
     include_str!("rules.sql"),
     "\n",
@@ -109,10 +92,16 @@ EXECUTE $shared$
 
 /// An SQL expression for whether this version is installed.
 ///
-/// An old migration that runs late brings back version 1 of `distlock.done`, which takes no advisory lock.
+/// A migration with version 1 that runs late brings back its `distlock.check` and `distlock.done`. Only the `check` of
+/// version 3 and later takes an advisory lock. Processes of version 2 look for the word `advisory` in `done`, so every
+/// later `done` has to contain that word too.
 pub(super) const IS_CURRENT: &str = versioned!(
     "(
-    SELECT count(*) = 2 FROM pg_catalog.pg_proc JOIN pg_catalog.pg_namespace AS schema ON schema.oid = pronamespace
-    WHERE nspname = 'distlock' AND (proname = 'run_@' OR (proname = 'done' AND prosrc ~ 'advisory'))
+    SELECT count(*) = 3 FROM pg_catalog.pg_proc JOIN pg_catalog.pg_namespace AS schema ON schema.oid = pronamespace
+    WHERE nspname = 'distlock' AND (
+        proname = 'run_@'
+        OR (proname = 'check' AND prosrc ~ 'pg_advisory_xact_lock_shared')
+        OR (proname = 'done' AND prosrc ~ 'advisory')
+    )
 )"
 );

@@ -1,6 +1,6 @@
--- The new routines get the grants of version 1, whoever runs this script and whatever the default privileges are. A
--- process refuses to connect unless its role may execute every routine of the schema, so a missing grant would also
--- lock out the processes of earlier versions.
+-- The new routines get the grants of `check` and `done`, whoever runs this script and whatever the default privileges
+-- are. A process refuses to connect unless its role may execute every routine of the schema. So each manager's role has
+-- those two, and a missing grant would also lock out the processes of earlier versions.
 DO $$
 DECLARE
   routine text;
@@ -9,20 +9,21 @@ DECLARE
 BEGIN
   FOR routine, routine_name IN
     SELECT oid::pg_catalog.regprocedure::text, proname FROM pg_catalog.pg_proc
-    WHERE pronamespace = 'distlock'::pg_catalog.regnamespace AND proname ~ '_@$'
+    WHERE pronamespace = 'distlock'::pg_catalog.regnamespace
+      AND (proname ~ '_@$' OR (proname = 'run_1' AND prosrc ~ 'does not have version 1'))
   LOOP
-    -- PostgreSQL makes a new routine public. The loop below restores that grant if version 1 has it.
+    -- PostgreSQL makes a new routine public. The loop below restores that grant if `check` or `done` has it.
     EXECUTE 'REVOKE EXECUTE ON ROUTINE ' || routine || ' FROM PUBLIC';
     FOR grantee IN
       SELECT DISTINCT acl.grantee
       FROM pg_catalog.pg_proc, pg_catalog.aclexplode(coalesce(proacl, pg_catalog.acldefault('f', proowner))) AS acl
-      WHERE pronamespace = 'distlock'::pg_catalog.regnamespace AND proname IN ('run_1', 'check', 'done')
+      WHERE pronamespace = 'distlock'::pg_catalog.regnamespace AND proname IN ('check', 'done')
       UNION
       -- A view calls functions with its reader's privileges, so the readers of `holders` need these.
       SELECT acl.grantee FROM pg_catalog.pg_class, pg_catalog.aclexplode(relacl) AS acl
       WHERE oid = 'distlock.holders'::pg_catalog.regclass AND acl.privilege_type = 'SELECT'
         AND routine_name IN ('key_text_@', 'count_waiters_@', 'checking_transactions_@', 'is_open_@')
-        AND NOT pg_catalog.has_function_privilege('public', 'distlock.run_1'::pg_catalog.regproc::oid, 'EXECUTE')
+        AND NOT pg_catalog.has_function_privilege('public', 'distlock.check(text)', 'EXECUTE')
     LOOP
       EXECUTE 'GRANT EXECUTE ON ROUTINE ' || routine || ' TO '
         || CASE WHEN grantee = 0 THEN 'PUBLIC' ELSE grantee::pg_catalog.regrole::text END;

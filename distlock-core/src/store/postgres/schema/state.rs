@@ -21,7 +21,7 @@ pub(in crate::store::postgres) const INSTALLED_PARTS: &str = "(
 pub(in crate::store::postgres) enum SchemaState {
     /// The schema does not exist, or is empty.
     Absent,
-    /// Version 1 is complete, but this version is not installed.
+    /// The parts that all versions share are complete, but this version is not installed.
     Outdated,
     Current,
     /// These parts are missing.
@@ -38,8 +38,8 @@ impl SchemaState {
         }
         let suffix = format!("_{VERSION}");
         let has_this_version = all.iter().any(|part| part.ends_with(&suffix) && is_installed(part));
-        let mut missing = if has_this_version { all } else { parts_of(version_1()) };
-        missing.retain(|part| !is_installed(part));
+        let is_needed = |part: &String| has_this_version || !part.ends_with(&suffix);
+        let missing: Vec<_> = all.into_iter().filter(|part| is_needed(part) && !is_installed(part)).collect();
         match (missing.is_empty(), is_current) {
             (true, true) => Self::Current,
             (true, false) => Self::Outdated,
@@ -48,26 +48,16 @@ impl SchemaState {
     }
 }
 
-fn version_1() -> &'static str {
-    SCRIPT.split_once("-- The end of version 1.").map_or(SCRIPT, |(version_1, _)| version_1)
-}
-
 /// Returns the parts that a script creates, in its order, and named as in [`INSTALLED_PARTS`].
 fn parts_of(script: &str) -> Vec<String> {
     let statements = script.lines().filter(|line| line.starts_with("CREATE "));
     let mut parts = Vec::new();
     for (command, rest) in statements.filter_map(|line| line.split_once(" distlock.")) {
         let name = rest.split([' ', '(']).next().unwrap_or(rest);
-        let created = if command.ends_with("TABLE IF NOT EXISTS") {
-            vec![format!("table {name}"), format!("primary key of {name}")]
+        if command.ends_with("TABLE IF NOT EXISTS") {
+            parts.extend([format!("table {name}"), format!("primary key of {name}")]);
         } else if command.ends_with("FUNCTION") || command.ends_with("PROCEDURE") {
-            vec![format!("routine {name}")]
-        } else {
-            continue;
-        };
-        // The tables and the public interface appear once per version.
-        if !parts.contains(&created[0]) {
-            parts.extend(created);
+            parts.push(format!("routine {name}"));
         }
     }
     parts

@@ -1,0 +1,96 @@
+//! A database that never had the earlier versions of the schema, or has dropped them. `tests/crates/upgrade` also runs
+//! the programs of those versions.
+
+use distlock::PostgresStore;
+use test_support::{PostgresServer, VERSION_1, VERSION_2};
+
+use super::{
+    assert_mentions, assert_works, connect,
+    upgrades::{definitions, of_routines, server_with},
+    url_as,
+};
+
+/// Acquires a lock as a process of version 1 does.
+const CALL_VERSION_1: &str = "CALL distlock.run_1(
+    '{acquire}', '{lock:old}', '{018f3a52-0000-8000-8000-00000000000a old:1}', '{600000}', '{1}', '{NULL}', '{NULL}',
+    NULL, NULL, NULL
+)";
+
+async fn error_of(server: &PostgresServer, statements: &str) -> String {
+    let error = server.client().await.batch_execute(statements).await.unwrap_err();
+    error.as_db_error().unwrap().to_string()
+}
+
+async fn assert_has_only_the_stub(server: &PostgresServer) {
+    let mut earlier = of_routines(server, "proname").await;
+    earlier.retain(|name| name.ends_with("_1") || name.ends_with("_2"));
+    assert_eq!(earlier, ["run_1"]);
+    assert_mentions(&error_of(server, CALL_VERSION_1).await, "update distlock");
+}
+
+#[tokio::test]
+async fn a_new_database_only_gets_a_stub_of_version_1() {
+    assert_has_only_the_stub(&server_with(PostgresStore::SCHEMA).await).await;
+}
+
+#[tokio::test]
+async fn an_upgrade_keeps_the_routines_of_earlier_versions() {
+    let earlier = "CASE WHEN proname ~ '_[12]$' THEN pg_get_functiondef(oid) ELSE '' END";
+    for script in [VERSION_1, VERSION_2] {
+        let server = server_with(script).await;
+        let before = of_routines(&server, earlier).await;
+        connect(&server.url()).await;
+        assert_eq!(of_routines(&server, earlier).await, before);
+        server.execute(CALL_VERSION_1).await;
+    }
+}
+
+#[tokio::test]
+async fn a_late_migration_with_version_1_replaces_the_stub_and_the_next_connect_keeps_that_version() {
+    let server = server_with(PostgresStore::SCHEMA).await;
+    let public = "CASE WHEN proname IN ('check', 'done') THEN prosrc ELSE '' END";
+    let current = of_routines(&server, public).await;
+    server.execute(VERSION_1).await;
+    // This script does not repair the public interface, because it finds a later version.
+    server.execute(VERSION_2).await;
+    connect(&server.url()).await;
+    assert_eq!(of_routines(&server, public).await, current);
+    server.execute(CALL_VERSION_1).await;
+}
+
+#[tokio::test]
+async fn a_late_migration_with_version_2_replaces_nothing_and_locks_no_role_out() {
+    let only_app = "REVOKE EXECUTE ON ALL ROUTINES IN SCHEMA distlock FROM PUBLIC;
+        GRANT EXECUTE ON ALL ROUTINES IN SCHEMA distlock TO app";
+    let view = "SELECT pg_get_viewdef('distlock.holders')";
+    let server = server_with(PostgresStore::SCHEMA).await;
+    server.execute(only_app).await;
+    let (routines, current_view) = (definitions(&server).await, server.value::<String>(view).await);
+
+    server.execute(VERSION_2).await;
+    let after = definitions(&server).await;
+    assert!(routines.iter().all(|routine| after.contains(routine)));
+    assert_eq!(server.value::<String>(view).await, current_view);
+    connect(&url_as(&server, "app", "postgres")).await;
+}
+
+#[tokio::test]
+async fn the_next_connect_replaces_the_check_of_version_2() {
+    let server = server_with(VERSION_2).await;
+    let old_check: String = server.value("SELECT pg_get_functiondef('distlock.check'::regproc)").await;
+    connect(&server.url()).await;
+    let current = definitions(&server).await;
+    server.execute(&old_check).await;
+    connect(&server.url()).await;
+    assert_eq!(definitions(&server).await, current);
+}
+
+#[tokio::test]
+async fn a_restored_stub_gets_the_grants_of_the_other_routines() {
+    let server = server_with(PostgresStore::SCHEMA).await;
+    let setup = "REVOKE EXECUTE ON ALL ROUTINES IN SCHEMA distlock FROM PUBLIC;
+        GRANT EXECUTE ON ALL ROUTINES IN SCHEMA distlock TO app; DROP PROCEDURE distlock.run_1";
+    server.execute(&format!("{setup}; {}", PostgresStore::SCHEMA)).await;
+    assert_eq!(of_routines(&server, "has_function_privilege('public', oid, 'EXECUTE')").await, ["false"]);
+    connect(&url_as(&server, "app", "postgres")).await;
+}
