@@ -22,6 +22,7 @@ mod refusals;
 mod schema;
 mod tls;
 mod trials;
+mod upgrade_locks;
 mod upgrades;
 mod urls;
 

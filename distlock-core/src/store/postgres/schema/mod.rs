@@ -6,8 +6,11 @@
 //!   logic.
 //! - `owner.sql` creates the schema for the database's owner.
 //! - `repair.sql` adds the constraints that an interrupted restore has left out.
-//! - `privileges.sql` gives new objects the owner and the grants of the existing ones.
+//! - `new_tables.sql` and `privileges.sql` give new objects the owner and the grants of the existing ones.
 //! - `stub.sql` keeps a process of version 1 from running its own script.
+//!
+//! An upgrade must take no lock on an existing table that conflicts with writes. Lock requests would queue behind it
+//! for as long as it waits, for example for a dump, and holders would lose their leases.
 //!
 //! To fix a released routine, edit it and raise [`VERSION`], which a patch release must not do. The script only installs
 //! its own version, and leaves the routines of earlier versions to the processes that call them.
@@ -61,6 +64,11 @@ SELECT pg_catalog.pg_advisory_xact_lock(1684824939, -1);
     "
 -- The next part is skipped if a later version is installed, so that the public interface is never downgraded.
 DO $unless_newer$
+DECLARE
+  existing_tables constant oid[] := ARRAY(
+    SELECT oid FROM pg_catalog.pg_class
+    WHERE relnamespace = 'distlock'::pg_catalog.regnamespace AND relname IN ('leases', 'waiters', 'completions', 'fences')
+  );
 BEGIN IF NOT EXISTS (
   SELECT FROM pg_catalog.pg_proc JOIN pg_catalog.pg_namespace AS schema ON schema.oid = pronamespace
   WHERE nspname = 'distlock' AND proname ~ '^run_[0-9]+$' AND proname > 'run_@'
@@ -76,7 +84,9 @@ EXECUTE $shared$
     include_str!("public.sql"),
     "\n",
     include_str!("stub.sql"),
-    "\n$shared$; END IF; END $unless_newer$;\n\n",
+    "\n$shared$;\n\n",
+    include_str!("new_tables.sql"),
+    "\nEND IF; END $unless_newer$;\n\n",
     include_str!("rules.sql"),
     "\n",
     include_str!("inspection.sql"),

@@ -54,33 +54,36 @@ BEGIN
   END LOOP;
 END $$;
 
--- What this role has created goes to the owner of the existing tables, or else to the schema's owner. Otherwise the
--- schema would depend on whoever last ran this script.
+-- This role's routines and view go to the owner of the tables. Otherwise the schema would depend on whoever last ran this
+-- script. The view and `count_waiters_@` also read the tables with their owner's privileges.
 DO $$
 DECLARE
+  original_timeout constant text := pg_catalog.current_setting('lock_timeout');
   schema_id oid := 'distlock'::pg_catalog.regnamespace;
   creator oid := (SELECT oid FROM pg_catalog.pg_roles WHERE rolname = current_user);
-  new_owner oid := coalesce(
-    (
-      SELECT relowner FROM pg_catalog.pg_class
-      WHERE relnamespace = schema_id AND relowner <> creator
-        AND relname IN ('leases', 'waiters', 'completions', 'fences')
-      ORDER BY relname LIMIT 1
-    ),
-    (SELECT nspowner FROM pg_catalog.pg_namespace WHERE oid = schema_id)
+  new_owner pg_catalog.regrole := (
+    SELECT relowner FROM pg_catalog.pg_class
+    WHERE relnamespace = schema_id AND relowner <> creator AND relname IN ('leases', 'waiters', 'completions', 'fences')
+    ORDER BY relname LIMIT 1
   );
-  created text;
+  routine text;
 BEGIN
-  IF new_owner <> creator AND pg_catalog.pg_has_role(new_owner, 'USAGE') THEN
-    FOR created IN
-      SELECT 'TABLE ' || oid::pg_catalog.regclass::text FROM pg_catalog.pg_class
-      WHERE relnamespace = schema_id AND relkind IN ('r', 'v') AND relowner = creator
-      UNION ALL
-      SELECT 'ROUTINE ' || oid::pg_catalog.regprocedure::text FROM pg_catalog.pg_proc
-      WHERE pronamespace = schema_id AND proowner = creator
-    LOOP
-      EXECUTE 'ALTER ' || created || ' OWNER TO ' || new_owner::pg_catalog.regrole::text;
-    END LOOP;
+  IF new_owner IS NULL OR NOT pg_catalog.pg_has_role(new_owner, 'USAGE') THEN
+    RETURN;
+  END IF;
+  FOR routine IN
+    SELECT oid::pg_catalog.regprocedure::text FROM pg_catalog.pg_proc WHERE pronamespace = schema_id AND proowner = creator
+  LOOP
+    EXECUTE 'ALTER ROUTINE ' || routine || ' OWNER TO ' || new_owner::text;
+  END LOOP;
+  IF EXISTS (SELECT FROM pg_catalog.pg_class WHERE relnamespace = schema_id AND relname = 'holders' AND relowner = creator) THEN
+    BEGIN
+      PERFORM pg_catalog.set_config('lock_timeout', '250ms', true);
+      EXECUTE 'ALTER VIEW distlock.holders OWNER TO ' || new_owner::text;
+      PERFORM pg_catalog.set_config('lock_timeout', original_timeout, true);
+    EXCEPTION WHEN lock_not_available THEN
+      -- An open transaction has read the view, so this run has not replaced the view either.
+    END;
   END IF;
 EXCEPTION WHEN insufficient_privilege THEN
   -- This role may not give objects to that owner. They work just as well where they are.

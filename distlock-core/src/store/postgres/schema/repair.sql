@@ -4,6 +4,13 @@ DO $$
 DECLARE
   missing record;
 BEGIN
+  -- A repair locks the table. With all primary keys, the schema is in use, so an upgrade leaves the repair to a later run.
+  IF pg_catalog.to_regproc('distlock.run_@') IS NULL AND (
+    SELECT pg_catalog.count(*) >= 4 FROM pg_catalog.pg_constraint
+    WHERE connamespace = 'distlock'::pg_catalog.regnamespace AND contype = 'p'
+  ) THEN
+    RETURN;
+  END IF;
   FOR missing IN
     SELECT * FROM (VALUES
       ('distlock.leases', 'p', 'PRIMARY KEY', 'id, permit', 'expires_at'),
