@@ -45,6 +45,14 @@ async fn an_upgrade_keeps_the_routines_of_earlier_versions() {
     }
 }
 
+/// Otherwise, a process of version 2 would fail with "needs an upgrade" unless its role owns the schema.
+#[tokio::test]
+async fn version_2_takes_the_current_done_for_its_own() {
+    let server = server_with(PostgresStore::SCHEMA).await;
+    let is_current = "SELECT prosrc ~ 'advisory' FROM pg_proc WHERE oid = 'distlock.done'::regproc";
+    assert!(server.value::<bool>(is_current).await);
+}
+
 #[tokio::test]
 async fn a_late_migration_with_version_1_replaces_the_stub_and_the_next_connect_keeps_that_version() {
     let server = server_with(PostgresStore::SCHEMA).await;
@@ -93,4 +101,49 @@ async fn a_restored_stub_gets_the_grants_of_the_other_routines() {
     server.execute(&format!("{setup}; {}", PostgresStore::SCHEMA)).await;
     assert_eq!(of_routines(&server, "has_function_privilege('public', oid, 'EXECUTE')").await, ["false"]);
     connect(&url_as(&server, "app", "postgres")).await;
+}
+
+/// Returns the manual's SQL that drops versions 1 and 2.
+fn drop_old_versions() -> &'static str {
+    let manual = include_str!("../../docs/postgres.md");
+    let (_, section) = manual.split_once("### Dropping the routines of old versions").expect("the section");
+    let (_, block) = section.split_once("```sql").expect("its SQL");
+    block.split_once("```").expect("the end of the SQL").0
+}
+
+#[tokio::test]
+async fn the_manuals_steps_drop_the_earlier_versions_and_keep_the_stub_and_the_locks() {
+    for script in [VERSION_1, VERSION_2, PostgresStore::SCHEMA] {
+        let server = server_with(script).await;
+        connect(&server.url()).await;
+        let url = url_as(&server, "app", "postgres");
+        let locks = connect(&url).await;
+        let lock = locks.lock("report").acquire().await.unwrap();
+
+        server.execute(&format!("SET ROLE owner; {}", drop_old_versions())).await;
+        assert_works(&locks).await;
+        connect(&url).await;
+        server.execute(&format!("SET ROLE owner; {}", PostgresStore::SCHEMA)).await;
+        assert_has_only_the_stub(&server).await;
+        assert_eq!(server.value::<String>("SELECT key FROM distlock.holders").await, "lock:report");
+        connect(&url).await;
+        lock.release().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn the_manuals_steps_drop_nothing_before_the_upgrade_or_while_the_view_needs_version_2() {
+    let server = server_with(VERSION_2).await;
+    assert_mentions(&error_of(&server, drop_old_versions()).await, "run_3");
+
+    // The upgrade keeps the old view, because this transaction has read it.
+    let report = server.client().await;
+    report.batch_execute("BEGIN; SELECT * FROM distlock.holders").await.unwrap();
+    connect(&server.url()).await;
+    report.batch_execute("COMMIT").await.unwrap();
+    let before = definitions(&server).await;
+    assert_mentions(&error_of(&server, drop_old_versions()).await, "view distlock.holders depends on");
+    assert_eq!(definitions(&server).await, before);
+
+    server.execute(&format!("{}; {}", PostgresStore::SCHEMA, drop_old_versions())).await;
 }
