@@ -252,9 +252,10 @@ build_old() {
     find "$build/debug/deps" -name 'soak_worker-*' -type f -perm -u+x -exec mv {} "$tree/bin/soak_worker" \;
 }
 
-# The earliest version with PostgreSQL and readers.
-build_265176f0() {
-    build_old 265176f0 --bins --features upgrade/postgres,upgrade/readers,distlock/postgres,distlock/replay
+# build_with_postgres COMMIT
+# For 265176f0 and later commits, which have PostgreSQL and readers.
+build_with_postgres() {
+    build_old "$1" --bins --features upgrade/postgres,upgrade/readers,distlock/postgres,distlock/replay
 }
 
 # The parts of `long`.
@@ -263,7 +264,7 @@ long_soaks() { cargo test "${packages[@]}" --test faults -- --ignored; }
 long_drivers() { cargo test --manifest-path tests/drivers/Cargo.toml --target-dir target/drivers; }
 # The lock soak, with workers of 265176f0 among the new ones, directly and through PgBouncer.
 long_postgres() {
-    build_265176f0
+    build_with_postgres 265176f0
     DISTLOCK_SOAK_OLD_WORKER=$PWD/target/upgrade/265176f0/bin/soak_worker \
         cargo test "${packages[@]}" --test servers long_soak -- --ignored --show-output
 }
@@ -288,10 +289,11 @@ long_model() { cargo run --release -p protocol-model; }
 long_command() { cargo test "${packages[@]}" --test command nemesis -- --ignored; }
 # This version and each earlier one lock the same keys, as they do during a deployment.
 long_upgrade() {
-    local old=$PWD/target/upgrade status=0
+    local old=$PWD/target/upgrade status=0 commit store
     build_old 389a81c --bin upgrade
     build_old a6d71e3 --bins --features distlock/replay
-    build_265176f0
+    build_with_postgres 265176f0
+    build_with_postgres c6f732a7
     # alongside COMMIT STORE TEST [ARGUMENTS..]
     alongside() {
         echo "alongside $1 on $2"
@@ -300,11 +302,13 @@ long_upgrade() {
     }
     alongside 389a81c redis beside_released --nocapture --skip semaphore
     alongside a6d71e3 redis beside_released --nocapture
-    alongside 265176f0 redis beside_released --nocapture
-    alongside 265176f0 postgres beside_released --nocapture
     alongside a6d71e3 redis shared_formats any_store:: redis::
-    alongside 265176f0 redis shared_formats any_store:: redis:: old_readers::
-    alongside 265176f0 postgres shared_formats any_store:: postgres:: old_readers::
+    for commit in 265176f0 c6f732a7; do
+        for store in redis postgres; do
+            alongside "$commit" "$store" beside_released --nocapture
+            alongside "$commit" "$store" shared_formats any_store:: "$store::" old_readers::
+        done
+    done
     return $status
 }
 # The messages to mistakes under the attribute, from the newest compiler that can be had.

@@ -4,7 +4,7 @@
 //! `NAME holds PERMIT TOKEN` and keeps the lock until the line `NAME succeed` or `NAME fail`. The line
 //! `NAME ticket` prints the guard's ticket. Each call prints its outcome last.
 //!
-//! `./test.sh long upgrade` also builds this program with a6d71e3 and 265176f0, so it uses only their interface.
+//! `./test.sh long upgrade` also builds this program with a6d71e3 and later commits, so it uses only their interface.
 
 use std::{collections::HashMap, error::Error, time::Duration};
 

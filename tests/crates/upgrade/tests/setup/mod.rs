@@ -1,6 +1,10 @@
 //! The earlier version and the store that `./test.sh long upgrade` has chosen for this run.
 
-use std::{env, path::PathBuf};
+use std::{
+    env,
+    path::PathBuf,
+    process::{Command, Stdio},
+};
 
 use test_support::{PostgresServer, RedisServer};
 
@@ -13,6 +17,15 @@ pub(crate) fn released_program(name: &str) -> PathBuf {
     PathBuf::from(setting("DISTLOCK_RELEASED_PROGRAMS")).join(name)
 }
 
+/// Starts a server whose schema the earlier version has created. That version cannot use a schema that this one creates.
+pub(crate) fn used_database() -> PostgresServer {
+    let server = PostgresServer::start();
+    // Without input, the program only connects.
+    let status = Command::new(released_program("scripted")).arg(server.url()).stdin(Stdio::null()).status();
+    assert!(status.unwrap().success());
+    server
+}
+
 pub(crate) enum Server {
     Redis(RedisServer),
     Postgres(PostgresServer),
@@ -22,7 +35,7 @@ impl Server {
     pub(crate) fn start() -> Self {
         match setting("DISTLOCK_UPGRADE_STORE").as_str() {
             "redis" => Self::Redis(RedisServer::start()),
-            "postgres" => Self::Postgres(PostgresServer::start()),
+            "postgres" => Self::Postgres(used_database()),
             other => panic!("unknown store `{other}`"),
         }
     }

@@ -1,16 +1,18 @@
-//! Processes with version 1 of the schema keep working while this version upgrades it, and so do their tickets.
+//! Processes with an earlier version of the schema keep working while this version upgrades it, and so do their tickets.
 //!
 //! The tests run the application's transactions themselves, with the tickets that the processes print.
 
-use std::{error::Error, time::Duration};
+use std::{error::Error, process::Stdio, time::Duration};
 
 use distlock::{LockManager, PostgresStore, distributed_lock};
-use test_support::{PostgresServer, eventually};
+use test_support::{PostgresServer, eventually, in_time};
+use tokio::process::Command;
 
 use crate::{
     DIRECTIONS, TIMEOUT,
     Version::{New, Old},
     service::Service,
+    setup::{released_program, setting, used_database},
 };
 
 const ROUTINES: &str = "SELECT string_agg(pg_get_functiondef(oid), '' ORDER BY proname) FROM pg_proc
@@ -33,18 +35,58 @@ async fn assert_exclude_each_other(one: &mut Service, other: &mut Service) {
     assert!(second.token > first.token, "{second:?} after {first:?}");
 }
 
+/// Starts an old process, and asserts that it cannot connect.
+async fn assert_old_process_fails(server: &PostgresServer) {
+    let mut command = Command::new(released_program("scripted"));
+    let output = in_time(TIMEOUT, command.arg(server.url()).stdin(Stdio::null()).output()).await.unwrap();
+    let error = String::from_utf8_lossy(&output.stderr);
+    let reason = if old_uses_version_1() { "update distlock" } else { "is damaged" };
+    assert!(!output.status.success() && error.contains(reason), "{error}");
+}
+
+fn old_uses_version_1() -> bool {
+    setting("DISTLOCK_RELEASED") == "265176f0"
+}
+
 #[tokio::test]
 #[ignore = "needs the old version"]
-async fn the_schema_ends_up_current_whichever_version_connects_first() {
-    for versions in DIRECTIONS {
-        let server = PostgresServer::start();
-        let mut first = Service::start(versions[0], &server.url());
-        first.acquire("a fenced").await;
-        first.succeed("a").await;
-        let mut second = Service::start(versions[1], &server.url());
-        assert_exclude_each_other(&mut first, &mut second).await;
-        assert!(was_current(&server).await, "{versions:?}");
-    }
+async fn old_processes_keep_working_and_can_restart_after_the_upgrade() {
+    let server = PostgresServer::start();
+    let mut old = Service::start(Old, &server.url());
+    old.acquire("a fenced").await;
+    old.succeed("a").await;
+    let mut new = Service::start(New, &server.url());
+    assert_exclude_each_other(&mut old, &mut new).await;
+    let mut restarted = Service::start(Old, &server.url());
+    assert_exclude_each_other(&mut restarted, &mut new).await;
+    assert!(was_current(&server).await);
+}
+
+#[tokio::test]
+#[ignore = "needs the old version"]
+async fn an_old_process_fails_on_a_new_database_and_changes_nothing() {
+    let server = PostgresServer::start();
+    let mut new = Service::start(New, &server.url());
+    new.acquire("a fenced").await;
+    new.succeed("a").await;
+    let before: String = server.value(ROUTINES).await;
+    assert_old_process_fails(&server).await;
+    assert!(before == server.value::<String>(ROUTINES).await);
+    new.acquire("a fenced").await;
+}
+
+#[tokio::test]
+#[ignore = "needs the old version"]
+async fn an_old_process_fails_and_changes_nothing_after_its_routines_were_dropped() {
+    let server = used_database();
+    server.execute(PostgresStore::SCHEMA).await;
+    let manual = include_str!("../../../../../docs/postgres.md");
+    let (_, section) = manual.split_once("### Dropping the routines of old versions").expect("the section");
+    let (_, block) = section.split_once("```sql").expect("its SQL");
+    server.execute(block.split_once("```").expect("the end of the SQL").0).await;
+    server.execute(PostgresStore::SCHEMA).await;
+    assert_old_process_fails(&server).await;
+    assert!(was_current(&server).await);
 }
 
 /// Both processes have found the database empty, so each is about to run its own script.
@@ -63,7 +105,13 @@ async fn the_schema_ends_up_current_if_both_versions_start_together() {
         eventually(TIMEOUT, async || server.value::<i64>(blocked).await == 2).await;
 
         drop(installer);
-        assert_exclude_each_other(&mut first, &mut second).await;
+        if matches!(versions[0], New) && old_uses_version_1() {
+            second.exits_with_an_error().await;
+            first.acquire("a fenced").await;
+        } else {
+            // If c6f732a7 is second, its script only adds the routines of version 2.
+            assert_exclude_each_other(&mut first, &mut second).await;
+        }
         assert!(was_current(&server).await, "{versions:?}");
     }
 }
@@ -116,7 +164,7 @@ async fn a_transaction_that_called_done_before_the_upgrade_decides_whether_the_w
 #[tokio::test]
 #[ignore = "needs the old version"]
 async fn an_old_ticket_passes_the_current_check_until_its_lock_is_released() {
-    let server = PostgresServer::start();
+    let server = used_database();
     server.execute(PostgresStore::SCHEMA).await;
     let (mut old, sql) = (Service::start(Old, &server.url()), server.client().await);
     for kind in ["fenced", "permits 3", "reader", "replay 7"] {
@@ -135,7 +183,7 @@ async fn an_old_ticket_passes_the_current_check_until_its_lock_is_released() {
 async fn a_result_that_the_current_done_stored_for_either_version_is_replayed_by_both() {
     for versions in DIRECTIONS {
         for succeeds in [true, false] {
-            let server = PostgresServer::start();
+            let server = used_database();
             server.execute(PostgresStore::SCHEMA).await;
             let [mut one, mut other] = versions.map(|version| Service::start(version, &server.url()));
             one.acquire("a replay 7").await;
@@ -165,7 +213,7 @@ async fn pay(locks: &LockManager, server: &PostgresServer, amount: usize) -> Res
 #[tokio::test]
 #[ignore = "needs the old version"]
 async fn an_old_process_replays_the_result_of_commit_done() {
-    let server = PostgresServer::start();
+    let server = used_database();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     pay(&locks, &server, 7).await.unwrap();
     let mut old = Service::start(Old, &server.url());
@@ -188,7 +236,7 @@ async fn old_processes_still_connect_after_an_upgrade_where_new_routines_are_not
         GRANT EXECUTE ON ALL ROUTINES IN SCHEMA distlock TO app";
     server.execute(grants).await;
 
-    assert!(!was_current(&server).await, "the old process installs only version 1");
+    assert!(!was_current(&server).await, "the old process does not install this version");
     let url = format!("postgres://app@127.0.0.1:{}/postgres", server.port());
     let [mut old, mut new] = [Old, New].map(|version| Service::start(version, &url));
     assert_exclude_each_other(&mut old, &mut new).await;

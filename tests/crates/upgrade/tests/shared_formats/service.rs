@@ -84,6 +84,11 @@ impl Service {
         self.send("call fail").await;
     }
 
+    pub(crate) async fn exits_with_an_error(mut self) {
+        let status = timeout(TIMEOUT, self.process.wait()).await.expect("it exits").unwrap();
+        assert!(!status.success(), "the {:?} service", self.version);
+    }
+
     pub(crate) async fn ticket(&mut self, call: &str) -> String {
         self.send(&format!("{call} ticket")).await;
         self.next_line().await
