@@ -19,7 +19,12 @@ pub(crate) struct Instance {
 impl Instance {
     /// Starts the example with these environment variables, and waits until it listens on a free port.
     pub(crate) fn start(variables: &[(&str, String)]) -> Self {
-        let mut command = Command::new(PROGRAM);
+        Self::start_program(PROGRAM, variables)
+    }
+
+    /// Like [`start`](Self::start), for a variant of the example.
+    pub(crate) fn start_program(program: &str, variables: &[(&str, String)]) -> Self {
+        let mut command = Command::new(program);
         command.env_remove("LOCKS_URL").env_remove("IDEMPOTENCY_LAYER");
         command.envs(variables.iter().cloned()).env("PORT", "0");
         let mut process = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();

@@ -21,6 +21,9 @@ use crate::{
 
 const CLIENTS: usize = 16;
 
+/// The number of cards, which determine the accounts in `service.rs`. The example ignores a payment's card.
+pub(crate) const CARDS: usize = 16;
+
 /// Shorter than a pause, so that a retry meets the request that it repeats.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -107,12 +110,15 @@ impl Client {
         let customer = if self.number.is_multiple_of(2) { 7 } else { 8 };
         let key = format!("{}-{payment}", self.number / 2);
         let cents = 100 + payment;
+        // A client moves from account to account. That keeps the queues short, and leads it to any account that is stalled.
+        let card = (self.number + usize::try_from(payment).unwrap()) % CARDS;
+        let body = json!({ "cents": cents, "card": card });
         let (start, mut timeout) = (Instant::now(), FIRST_TIMEOUT);
         loop {
             let address = self.rng.choice(self.shared.addresses.lock().unwrap().clone()).unwrap();
             let request =
                 self.http.post(format!("{address}/payments")).bearer_auth(format!("token-{customer}"));
-            let request = request.header("idempotency-key", &key).json(&json!({ "cents": cents }));
+            let request = request.header("idempotency-key", &key).json(&body);
             let reply = send(request.timeout(timeout)).await;
             match &reply {
                 Ok((StatusCode::CREATED, body)) => {

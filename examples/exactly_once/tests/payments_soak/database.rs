@@ -11,7 +11,8 @@ use tokio_postgres::Client;
 
 use crate::{
     LIMIT,
-    judge::{Payment, Payments},
+    clients::CARDS,
+    judge::{Account, Payment, Payments},
 };
 
 /// These are in a file, so that each standby inherits them. The slow WAL writer leaves commits in memory for longer.
@@ -19,6 +20,19 @@ const SETTINGS: &str = "
 synchronous_commit = off
 wal_writer_delay = 10s
 wal_keep_size = 64MB
+";
+
+/// The tables of `service.rs`. The example creates its own.
+const ACCOUNT_TABLES: &str = "
+CREATE TABLE accounts (id bigint PRIMARY KEY, balance bigint NOT NULL DEFAULT 0);
+CREATE TABLE cards (id bigint PRIMARY KEY, account bigint NOT NULL);
+CREATE TABLE payments (
+    id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    customer bigint NOT NULL,
+    idempotency_key text NOT NULL,
+    cents bigint NOT NULL,
+    account bigint NOT NULL
+);
 ";
 
 pub(crate) struct Database {
@@ -43,6 +57,24 @@ impl Database {
         rows.iter()
             .map(|row| Payment { customer: row.get(0), key: row.get(1), cents: row.get(2), id: row.get(3) })
             .collect()
+    }
+
+    /// Creates the tables of `service.rs`, with an account for each card. The commit is synchronous, so no crash loses it.
+    pub(crate) async fn create_accounts(&self) {
+        let script = format!(
+            "SET synchronous_commit = on;
+            {ACCOUNT_TABLES}
+            INSERT INTO cards SELECT card, 100 + card FROM generate_series(0, {CARDS} - 1) AS card;
+            INSERT INTO accounts SELECT account FROM cards"
+        );
+        self.primary.client().await.batch_execute(&script).await.unwrap();
+    }
+
+    pub(crate) async fn accounts(&self) -> Vec<Account> {
+        let query = "SELECT balance, (SELECT coalesce(sum(cents), 0)::bigint FROM payments WHERE account = accounts.id)
+            FROM accounts ORDER BY id";
+        let rows = self.primary.client().await.query(query, &[]).await.unwrap();
+        rows.iter().map(|row| Account { balance: row.get(0), paid: row.get(1) }).collect()
     }
 
     /// Kills the server after `commits` more payments, and starts it again. Returns the lost rows.

@@ -1,4 +1,4 @@
-//! Compares the clients' receipts with the rows.
+//! Compares the clients' receipts with the rows, and the rows with the accounts' balances.
 
 use std::{collections::BTreeSet, fmt};
 
@@ -14,6 +14,13 @@ pub(crate) struct Payment {
 }
 
 pub(crate) type Payments = BTreeSet<Payment>;
+
+#[derive(Debug)]
+pub(crate) struct Account {
+    pub(crate) balance: i64,
+    /// The sum of the account's payment rows.
+    pub(crate) paid: i64,
+}
 
 #[derive(Default)]
 pub(crate) struct Receipts {
@@ -34,11 +41,13 @@ pub(crate) struct Verdict {
     rows_without_receipt: Vec<Payment>,
     /// Earlier receipts that a retry has superseded, although their commit was not lost.
     changed_receipts: Vec<Payment>,
+    /// Accounts that have lost an update.
+    wrong_balances: Vec<Account>,
 }
 
 impl Verdict {
     /// `lost` has the rows that were committed, and then lost in a crash or a failover.
-    pub(crate) fn new(receipts: &Receipts, rows: &Payments, lost: &Payments) -> Self {
+    pub(crate) fn new(receipts: &Receipts, rows: &Payments, lost: &Payments, accounts: Vec<Account>) -> Self {
         let superseded = &receipts.earlier - &receipts.last;
         Self {
             keys: receipts.last.len(),
@@ -47,6 +56,7 @@ impl Verdict {
             receipts_without_row: receipts.last.difference(rows).cloned().collect(),
             rows_without_receipt: rows.difference(&receipts.last).cloned().collect(),
             changed_receipts: superseded.difference(lost).cloned().collect(),
+            wrong_balances: accounts.into_iter().filter(|account| account.balance != account.paid).collect(),
         }
     }
 
@@ -54,6 +64,7 @@ impl Verdict {
         self.receipts_without_row.is_empty()
             && self.rows_without_receipt.is_empty()
             && self.changed_receipts.is_empty()
+            && self.wrong_balances.is_empty()
     }
 }
 
@@ -62,13 +73,15 @@ impl fmt::Display for Verdict {
         write!(
             f,
             "{} keys, {} lost commits, {} superseded receipts; \
-             violations: {} receipts without a row, {} rows without a receipt, {} changed receipts",
+             violations: {} receipts without a row, {} rows without a receipt, {} changed receipts, \
+             {} wrong balances",
             self.keys,
             self.lost_commits,
             self.superseded_receipts,
             self.receipts_without_row.len(),
             self.rows_without_receipt.len(),
             self.changed_receipts.len(),
+            self.wrong_balances.len(),
         )
     }
 }
