@@ -238,7 +238,7 @@ impl Interruption {
 }
 
 #[tokio::test]
-async fn checked_work_is_only_recorded_if_the_server_has_kept_running() {
+async fn checked_work_is_only_recorded_if_a_restart_cannot_have_lost_it() {
     use Interruption::{BackendCrash, Crash, Reconnect, Restart};
     let mut db = Database::start().await;
     for (round, interruption) in
@@ -250,7 +250,11 @@ async fn checked_work_is_only_recorded_if_the_server_has_kept_running() {
             (acquire("ticket").await, acquire("commit").await, acquire("caller").await);
         let (unchecked, checked_again) = (acquire("unchecked").await, acquire("again").await);
         client.execute("SELECT distlock.check($1)", &[&ticket.ticket()]).await.unwrap();
+        let (savepoint, mut other_client) = (acquire("savepoint").await, db.server.client().await);
+        let mut open = other_client.transaction().await.unwrap();
+        savepoint.commit(open.transaction().await.unwrap()).await.unwrap();
         for lock in [&commit, &checked_again] {
+            lock.renew().await.unwrap();
             lock.commit(client.transaction().await.unwrap()).await.unwrap();
         }
         let callee = async |client: &mut tokio_postgres::Client| {
@@ -263,6 +267,7 @@ async fn checked_work_is_only_recorded_if_the_server_has_kept_running() {
         caller.renew().await.unwrap();
 
         interruption.happen(&mut db.server).await;
+        drop(open);
         let mut client = db.server.client().await;
         checked_again.commit(client.transaction().await.unwrap()).await.unwrap();
         caller.run(callee(&mut client)).await.unwrap();
@@ -270,8 +275,9 @@ async fn checked_work_is_only_recorded_if_the_server_has_kept_running() {
         let is_same_run = interruption == Reconnect;
         for (lock, is_recorded) in [
             (ticket, is_same_run),
-            (commit, is_same_run),
-            // These two have committed again, and their earlier commits had waited for the disk.
+            (savepoint, is_same_run),
+            // These commits have waited for the disk, so a restart cannot lose them.
+            (commit, true),
             (caller, true),
             (checked_again, true),
             (unchecked, true),

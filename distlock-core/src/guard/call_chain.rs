@@ -159,7 +159,7 @@ pub(crate) fn depend_on_replayed_work(manager: &Arc<ManagerState>) {
         if let Some(state) = &frame.lease.grant {
             // Another call has committed the result, with settings that this call cannot see.
             let run = state.grant.database.latest_run();
-            state.add_commit(&run, run.until_restart());
+            state.add_commit(run.until_restart(), run.until_restart());
         }
     }
 }

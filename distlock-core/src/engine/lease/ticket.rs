@@ -5,10 +5,7 @@
 use std::sync::{Arc, Weak, atomic::AtomicBool};
 
 use super::Lease;
-use crate::{
-    store::grant::{Grant, ServerRun},
-    util::sync::Mutex,
-};
+use crate::{store::grant::Grant, util::sync::Mutex};
 
 pub(crate) struct TicketState {
     pub(crate) grant: Arc<Grant>,
@@ -50,11 +47,11 @@ pub(crate) enum Recorder {
     /// The library, when the work has succeeded.
     #[default]
     Library,
-    /// The library, unless the server may have lost the work. Both fields are prefixes of a [`ServerRun`].
+    /// The library, unless the server may have lost the work. Both fields are prefixes of a [`ServerRun`](crate::store::grant::ServerRun).
     LibraryDuring {
         /// What must not change for all commits so far to survive.
         all_commits: Arc<str>,
-        /// The run of the latest commit. Any restart can lose that commit, because its transaction may still be open.
+        /// What must not change for the latest commit. Any restart loses a transaction that is still open.
         latest_commit: Arc<str>,
     },
     /// Only the user's transaction.
@@ -105,16 +102,16 @@ impl TicketState {
         *self.recorder.lock() = Recorder::Transaction(progress);
     }
 
-    /// Records that this lease's success depends on a commit during `run`, which survives as long as the server's run
-    /// starts with `needs`.
-    pub(crate) fn add_commit(&self, run: &ServerRun, needs: &str) {
+    /// Records that this lease's success depends on a commit, which survives as long as the server's run starts with
+    /// `needs`. Until a later commit, the run must also start with `needs_for_now`.
+    pub(crate) fn add_commit(&self, needs: &str, needs_for_now: &str) {
         let mut recorder = self.recorder.lock();
         let all_commits = match &*recorder {
             Recorder::Transaction(_) => return,
             Recorder::Library => needs.into(),
             Recorder::LibraryDuring { all_commits, .. } => stricter(all_commits, needs).into(),
         };
-        *recorder = Recorder::LibraryDuring { all_commits, latest_commit: run.until_restart().into() };
+        *recorder = Recorder::LibraryDuring { all_commits, latest_commit: needs_for_now.into() };
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use crate::{
-    engine::lease::{Lease, Progress, Relation, TicketState},
+    engine::lease::{Lease, Progress, Recorder, Relation, TicketState},
     guard::{LockGuard, call_chain},
     store::grant::ServerRun,
 };
@@ -81,18 +81,26 @@ impl<'a> CheckedLocks<'a> {
         leases.map(|lease| Record { lease: Arc::clone(lease), takes_result: false }).collect()
     }
 
+    /// Returns whether a `commit_done` through another guard of the function may have committed unnoticed.
+    pub(super) fn has_other_commit_in_doubt(&self, records: &[Record]) -> bool {
+        let is_other = |lease: &&Arc<Lease>| !records.iter().any(|record| Arc::ptr_eq(&record.lease, lease));
+        let mut others = self.function_onces().filter(is_other).filter_map(|lease| lease.grant.as_ref());
+        others.any(|state| matches!(state.recorder(), Recorder::Transaction(Progress::InDoubt)))
+    }
+
     /// Ties every `once` around the commit, also across `detach`, to the run of the server that commits the work.
-    pub(super) fn add_commit(&self, run: &ServerRun) {
+    pub(super) fn add_commit(&self, run: &ServerRun, may_be_open: bool) {
+        let needs_for_now = if may_be_open { run.until_restart() } else { run.until_commit_is_lost() };
         let leases = self.guard.leases().chain(self.others.iter().map(|(lease, _)| &**lease));
         let onces = leases.filter(|lease| lease.options.once.is_some());
         for state in onces.filter_map(|lease| lease.grant.as_ref()) {
-            state.add_commit(run, run.until_commit_is_lost());
+            state.add_commit(run.until_commit_is_lost(), needs_for_now);
         }
     }
 
     /// Like [`add_commit`](Self::add_commit) for a ticket, which cannot query its transaction. The manager's session
     /// stands in for it. If the server has restarted unnoticed, this errs towards storing no record.
     pub(super) fn add_unseen_commit(&self) {
-        self.add_commit(&self.state.grant.database.latest_run());
+        self.add_commit(&self.state.grant.database.latest_run(), true);
     }
 }

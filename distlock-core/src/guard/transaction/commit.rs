@@ -198,6 +198,8 @@ impl LockGuard {
         let locks = CheckedLocks::of(self);
         let mut records = locks.as_ref().map(CheckedLocks::records).unwrap_or_default();
         let json = assign_result(&mut records, &value);
+        let has_other_commit_in_doubt =
+            locks.as_ref().is_some_and(|locks| locks.has_other_commit_in_doubt(&records));
         for record in &records {
             record.leave_to_transaction(Progress::InDoubt);
         }
@@ -206,23 +208,26 @@ impl LockGuard {
             self.run_check::<T, T>(locks, transaction, done).await?.commit().await?;
             for (place, record) in records.iter().enumerate() {
                 // An earlier commit through another guard may have stored the other records.
-                let payload = if place == 0 { payload(record, json.as_deref()) } else { None };
-                record.leave_to_transaction(Progress::Committed { payload });
+                record.leave_to_transaction(match place {
+                    0 => Progress::Committed { payload: payload(record, json.as_deref()) },
+                    _ if has_other_commit_in_doubt => Progress::InDoubt,
+                    _ => Progress::Committed { payload: None },
+                });
             }
             Ok(value)
         }
     }
 
-    /// Runs `distlock.check`, or `distlock.done` if `done` has the records and their result. Returns the transaction.
+    /// Runs `distlock.check`, or `distlock.done` if `done` has the records and their result.
     ///
     /// The call chain is read at the first poll, because `guard.run(lock.commit(tx))` only encloses the commit from
     /// then on.
-    async fn run_check<T: SqlTransaction, B: BorrowMut<T>>(
+    async fn run_check<'a, T: SqlTransaction, B: BorrowMut<T>>(
         &self,
-        locks: Option<CheckedLocks<'_>>,
+        locks: Option<CheckedLocks<'a>>,
         mut transaction: B,
         done: Option<(&[Record], Option<&str>)>,
-    ) -> Result<B, T::Error> {
+    ) -> Result<Checked<'a, B>, T::Error> {
         let locks = locks.map(CheckedLocks::with_call_chain);
         let (records, json) = done.unwrap_or_default();
         let ticket = locks.as_ref().map_or_else(|| ANOTHER_STORE.to_owned(), |locks| locks.ticket(records));
@@ -234,11 +239,13 @@ impl LockGuard {
         } else {
             transaction.borrow_mut().query_text(CHECK_QUERY, &[Some(&ticket)]).await
         };
-        let Some(locks) = locks else { return checked.map(|_| transaction) };
+        let Some(locks) = locks else { return checked.map(|_| Checked { transaction, top_level: None }) };
         match checked {
-            Ok(server_run) => {
-                locks.add_commit(&ServerRun::new(server_run));
-                Ok(transaction)
+            Ok(reply) => {
+                let (is_top_level, run) = reply.split_once(' ').unwrap_or_default();
+                let run = ServerRun::new(run);
+                locks.add_commit(&run, true);
+                Ok(Checked { transaction, top_level: (is_top_level == "t").then_some((locks, run)) })
             }
             Err(error) => {
                 // Behind a pooler, the renewals may need the transaction's server connection.
@@ -260,6 +267,23 @@ impl LockGuard {
         if let Ok(false) = send_with_retries(renew).await {
             lease.lose(LostReason::NotOwner);
         }
+    }
+}
+
+/// A transaction that has passed its check.
+struct Checked<'a, T> {
+    transaction: T,
+    /// The locks and the server's run, unless the transaction may be a savepoint, which stays open after its commit.
+    top_level: Option<(CheckedLocks<'a>, ServerRun)>,
+}
+
+impl<T: SqlTransaction> Checked<'_, T> {
+    async fn commit(self) -> Result<(), T::Error> {
+        self.transaction.commit().await?;
+        if let Some((locks, run)) = self.top_level {
+            locks.add_commit(&run, false);
+        }
+        Ok(())
     }
 }
 

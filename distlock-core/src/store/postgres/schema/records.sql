@@ -22,6 +22,19 @@ BEGIN
   RETURN format('%s;%s;%s', history, started, current_setting('synchronous_commit') <> 'off');
 END $$;
 
+-- Returns whether the ticket has just been checked by the transaction itself, and not by one of its savepoints. A check
+-- leaves its own ID in the lease's row. If another transaction uses that row too, the result is false.
+CREATE OR REPLACE FUNCTION distlock.is_top_level_@(ticket text) RETURNS boolean
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET enable_seqscan = off AS $$
+DECLARE
+  first_key constant text := ltrim(split_part(split_part(ticket, ',', 4), ':', 1), '+?!-');
+BEGIN
+  RETURN EXISTS (
+    SELECT FROM distlock.leases
+    WHERE id = sha256(decode(first_key, 'hex')) AND xmax::text::bigint = pg_current_xact_id()::text::bigint % 4294967296
+  );
+END $$;
+
 -- Reads the key's completion record. Replies as `describe_record_@` does, or `no`.
 CREATE OR REPLACE FUNCTION distlock.read_record_@(key_id bytea, moment timestamptz, OUT reply text, OUT stored bytea)
 LANGUAGE plpgsql AS $$
