@@ -147,8 +147,7 @@ fn a_failed_notification_is_reported_and_fails_no_release() {
     assert_eq!(event.level, Level::WARN);
 }
 
-const BEFORE_COMMIT: &str =
-    "recorded the work as completed while its transaction is open and can still roll back; use `commit_done`";
+const BEFORE_COMMIT: &str = "recorded the work as completed while its transaction is open and can still roll back; use `commit_done` instead";
 
 #[test]
 fn a_record_is_reported_if_its_checked_transaction_is_still_open() {

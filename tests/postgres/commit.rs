@@ -196,17 +196,19 @@ enum Method {
     CommitDone,
 }
 
-#[distributed_lock(key = "payment", locks = locks, once = "1h", guard = lock)]
+#[distributed_lock(key = "payment", locks = db.locks, once = "1h", guard = lock)]
 async fn cancel_a_savepoint(
-    locks: &LockManager,
+    db: &Database,
     connection: &mut PgConnection,
     method: Method,
 ) -> Result<(), Error> {
     let mut tx = connection.begin().await?;
     insert(&mut tx, "").await?;
     // As in a slow optional step under a timeout. The next step's `begin` waits for it, and is cancelled too.
-    assert!(sqlx::raw_sql("SELECT pg_sleep(0.2)").execute(&mut *tx).now_or_never().is_none());
+    db.execute("SELECT pg_advisory_lock(7)").await;
+    assert!(sqlx::raw_sql("SELECT pg_advisory_xact_lock(7)").execute(&mut *tx).now_or_never().is_none());
     assert!(tx.begin().now_or_never().is_none());
+    db.execute("SELECT pg_advisory_unlock(7)").await;
     match method {
         Method::Check => Ok(lock.check(&mut tx).await?),
         Method::Commit => Ok(lock.commit(tx).await?),
@@ -218,7 +220,7 @@ async fn cancel_a_savepoint(
 async fn a_transaction_that_sqlx_has_silently_rolled_back_is_an_error() {
     let db = Database::start().await;
     for method in [Method::Check, Method::Commit, Method::CommitDone] {
-        let paid = cancel_a_savepoint(&db.locks, &mut connect(&db.server.url()).await, method).await;
+        let paid = cancel_a_savepoint(&db, &mut connect(&db.server.url()).await, method).await;
         assert!(
             matches!(&paid, Err(Error::Sqlx(error)) if error.to_string().contains("rolled back")),
             "{paid:?}"

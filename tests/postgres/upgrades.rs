@@ -19,7 +19,7 @@ async fn the_statements_of_each_version_have_not_changed() {
     for (version, script, expected) in [
         (1, VERSION_1, "89303d553e714655695588d989ccf6ef"),
         (2, VERSION_2, "296f9924acc53da9c04e42c47f9c9b04"),
-        (3, PostgresStore::SCHEMA, "x"),
+        (3, PostgresStore::SCHEMA, "275a883af8e48532b40145d3015f855c"),
     ] {
         let lines = script.lines().map(str::trim);
         let statements: Vec<_> = lines.filter(|line| !line.is_empty() && !line.starts_with("--")).collect();

@@ -92,6 +92,9 @@ fn the_readme_names_every_page_and_its_code_is_compiled() {
     for (file, page) in own_pages() {
         assert!(readme.contains(&file), "README.md: name {file} in the table of pages");
         assert!(guide.contains(&format!("\"../{file}\"")), "src/guide.rs: include {file}");
+        // `tests/drivers` compiles this block with sqlx 0.8.
+        let page =
+            page.replace(&format!("```rust,ignore\n{}", text("tests/drivers/tests/sqlx_0_8/wrapper.rs")), "");
         assert!(!page.contains("```rust,ignore"), "{file}: a block is ignored; let it compile");
     }
 }

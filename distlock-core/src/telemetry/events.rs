@@ -182,7 +182,7 @@ pub(crate) fn recorded_before_commit(key: &Key) {
     event!(
         warn,
         of: key,
-        "recorded the work as completed while its transaction is open and can still roll back; use `commit_done`"
+        "recorded the work as completed while its transaction is open and can still roll back; use `commit_done` instead"
     );
 }
 

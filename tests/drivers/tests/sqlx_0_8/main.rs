@@ -35,7 +35,12 @@ async fn the_wrapper_rejects_a_stale_or_ended_transaction_and_commits_a_valid_on
 
     let lock = locks.lock("payment").once(Duration::from_secs(600)).acquire().await.unwrap();
     let mut ended = insert(&mut db).await;
+    // The nested `begin` waits behind a blocked statement, so it cannot complete before it is cancelled.
+    let blocker = server.client().await;
+    blocker.batch_execute("SELECT pg_advisory_lock(7)").await.unwrap();
+    assert!(sqlx::raw_sql("SELECT pg_advisory_xact_lock(7)").execute(&mut *ended.0).now_or_never().is_none());
     assert!(ended.0.begin().now_or_never().is_none());
+    drop(blocker);
     let error = lock.commit_done(ended, ()).await.unwrap_err();
     assert!(error.to_string().contains("rolled back"), "{error}");
     assert_eq!((count("payments").await, count("distlock.completions").await), (0, 0));
