@@ -124,7 +124,7 @@ pub mod __private {
         guard::{Detached, LockedBody, PollChecks},
         manager::{HasManager, current_manager},
         request::acquire,
-        store::url::parse_duration,
+        store::{share_presence, url::parse_duration},
         telemetry::events::{function_not_run, function_skipped, function_stopped},
     };
     pub use crate::{

@@ -16,7 +16,7 @@ use crate::{
     engine::{
         lease::{Event, Lease, Owner, Stage},
         turns::Position,
-        wait_queue::{QueueState, SeenHolder, WaitQueue, WaitState},
+        wait_queue::{LeaseTerms, QueueState, SeenHolder, WaitQueue, WaitState},
     },
     store::{Enqueue, Hint, NextWaiter},
     telemetry::{self, Gauge, GaugeGuard, events},
@@ -150,7 +150,7 @@ impl<'a> Contender<'a> {
         Self { call, entry, state }
     }
 
-    /// Creates a contender that resumes the previous contender's saved state, if `ttl` and `fenced` match.
+    /// Creates a contender that resumes the previous contender's saved state, if that has waited for the same kind of lease.
     fn resume(entry: &'a QueueEntry<'a>) -> Self {
         let (call, saved) = (entry.call, entry.queue_state().saved.take());
         // After several readers were refused together, the saved state is that of the last one to step back. Writers
@@ -158,8 +158,10 @@ impl<'a> Contender<'a> {
         let is_behind_own_position = call.key.is_shared()
             && saved.as_ref().is_some_and(|saved| saved.waiting_since > call.reached_key.at);
         if let Some(mut saved) = saved {
-            if saved.ttl == call.options.ttl && saved.fenced == call.options.fenced && !is_behind_own_position
-            {
+            let is_same_kind = saved.ttl == call.options.ttl
+                && saved.fenced == call.options.fenced
+                && saved.owner.token.allows_takeover() == call.options.allows_takeover();
+            if is_same_kind && !is_behind_own_position {
                 return Self { call, entry, state: *saved };
             }
             call.schedule_cleanup(&mut saved.owner);
@@ -200,7 +202,8 @@ impl<'a> Contender<'a> {
     ) -> Option<AttemptResult> {
         let Self { call, entry, .. } = self;
         let Options { ttl, fenced, fair, renew, .. } = *call.options;
-        entry.queue_state().accepts_local_hand_over = (!fair && !fenced && renew).then_some(ttl);
+        let terms = LeaseTerms { ttl, allows_takeover: call.options.allows_takeover() };
+        entry.queue_state().accepts_local_hand_over = (!fair && !fenced && renew).then_some(terms);
         // The start of the current streak of store errors, and the latest error.
         let mut failing = None;
         let is_in_flight = loop {

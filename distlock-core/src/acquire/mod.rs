@@ -228,7 +228,9 @@ impl Call<'_> {
 
     /// Creates an owner with a new token.
     fn new_owner(&self) -> Owner {
-        Owner::new(OwnerToken::generate(self.keeper.manager.label))
+        Owner::new(
+            OwnerToken::generate(self.keeper.manager.label).allowing_takeover(self.options.allows_takeover()),
+        )
     }
 
     /// Passes the owner to the keeper for release, if the store may have any state for it.

@@ -126,8 +126,8 @@ pub(crate) struct QueueState {
     pub(crate) held_here: bool,
     /// The contender, while a local release may pass it to the store as the next holder.
     pub(crate) next: Option<NextWaiter>,
-    /// The contender's TTL, if it accepts a local hand-over: taking over a local holder's lease unchanged.
-    pub(crate) accepts_local_hand_over: Option<Duration>,
+    /// The contender's terms, if it accepts a local hand-over: taking over a local holder's lease unchanged.
+    pub(crate) accepts_local_hand_over: Option<LeaseTerms>,
     /// A lease that was handed over locally. The owner token stays the same, so the store sees no change.
     pub(crate) local_hand_over: Option<Box<(OwnerToken, HandOver)>>,
 }
@@ -139,6 +139,19 @@ pub(crate) struct SeenHolder {
     pub(crate) remaining: Option<Duration>,
     /// The holder's details, if the store reports them.
     pub(crate) holder: Option<Box<Holder>>,
+}
+
+/// What a lease keeps in a local hand-over, and so must be the same for its next holder.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct LeaseTerms {
+    pub(crate) ttl: Duration,
+    pub(crate) allows_takeover: bool,
+}
+
+impl LeaseTerms {
+    fn of(lease: &Lease) -> Self {
+        Self { ttl: lease.options.ttl, allows_takeover: lease.owner.allows_takeover() }
+    }
 }
 
 /// The state that one contender passes to the next: its owner, and so its position in the store's wait queue.
@@ -258,7 +271,7 @@ impl WaitQueue {
     /// a turn first.
     pub(crate) fn hand_over_locally(&self, lease: &Lease, now: Moment) -> bool {
         let mut state = self.state.lock();
-        if state.accepts_local_hand_over != Some(lease.options.ttl) {
+        if state.accepts_local_hand_over != Some(LeaseTerms::of(lease)) {
             return false;
         }
         let Some(hand_over) = lease.local_hand_over(now) else { return false };

@@ -95,7 +95,7 @@ impl Drop for LateRecordOnDrop<'_> {
             key: lease.key.clone(),
             ttl: lease.options.ttl,
             old_owner: lease.owner,
-            owner: OwnerToken::generate(keeper.manager.label),
+            owner: OwnerToken::generate(keeper.manager.label).allowing_takeover(true),
             owner_state: OwnerState::NEW,
             finished: self.finished,
             window: self.window,

@@ -44,6 +44,8 @@ pub use contract::{
 pub(crate) use contract::{Completion, GrantTerms};
 pub use diagnosis::{Check, CheckState, CheckSubject, ClockDifference, Diagnosis, Right, ServerDiagnosis};
 pub use file::FileStore;
+#[doc(hidden)]
+pub use file::share_presence;
 pub use memory::MemoryStore;
 #[cfg(feature = "postgres")]
 pub use postgres::PostgresStore;

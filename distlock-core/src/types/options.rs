@@ -101,6 +101,12 @@ pub(crate) fn misuse(key: &str, reason: impl Into<String>) -> LockError {
 }
 
 impl Options {
+    /// Returns whether a store may end the lease as soon as its process has ended. A lease with `at_least`, or without
+    /// renewal, is meant to last for its full time.
+    pub(crate) fn allows_takeover(&self) -> bool {
+        self.renew && self.at_least.is_zero()
+    }
+
     /// Creates the default options with the given TTL.
     pub(crate) fn new(ttl: Duration) -> Self {
         Self {

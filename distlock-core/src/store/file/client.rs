@@ -15,6 +15,7 @@ use super::{
     directory::Directory,
     errors,
     owner::StoredOwner,
+    presence::Presence,
     shard::Access,
     state::{Queued, State},
     watch::Watch,
@@ -37,6 +38,15 @@ pub(super) struct Client {
 struct Threads {
     worker: Sender<Message>,
     background: Handle,
+    presence: Arc<Presence>,
+}
+
+/// A guard keeps its store alive, and a forked child never drops its parent's value, so this happens after the last
+/// use of the store in the process that has created the file.
+impl Drop for Threads {
+    fn drop(&mut self) {
+        self.presence.withdraw();
+    }
 }
 
 impl Client {
@@ -125,9 +135,10 @@ impl Client {
     }
 
     fn start_threads(&self) -> std::io::Result<Threads> {
-        let worker =
-            Worker::start(Arc::clone(&self.directory), Arc::clone(&self.queued), self.response_timeout)?;
-        Ok(Threads { worker, background: background_runtime()? })
+        let (directory, queued, presence) =
+            (Arc::clone(&self.directory), Arc::clone(&self.queued), Presence::new());
+        let worker = Worker::start(directory, queued, Arc::clone(&presence), self.response_timeout)?;
+        Ok(Threads { worker, background: background_runtime()?, presence })
     }
 }
 

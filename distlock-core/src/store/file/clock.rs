@@ -21,6 +21,11 @@ pub(super) fn from_callers(instant: Instant) -> Instant {
     now.checked_sub(elapsed).unwrap_or(now)
 }
 
+/// Subtracts a duration, but not beyond 1970.
+pub(super) fn earlier_by(instant: Instant, duration: Duration) -> Instant {
+    from_micros(to_micros(instant).saturating_sub(duration_to_micros(duration)))
+}
+
 pub(super) fn from_micros(micros: u64) -> Instant {
     *EPOCH + Duration::from_micros(micros)
 }

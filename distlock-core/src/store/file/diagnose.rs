@@ -96,7 +96,7 @@ fn check_access(directory: &Directory) -> Result<&'static str, StoreError> {
         let parent = parent.ok_or_else(|| errors::missing_parent(&directory.root))?;
         (parent, "the directory does not exist yet, and the first lock creates it")
     };
-    Staged::new(place, place, b"doctor")?.check_locking()?;
+    Staged::new(place, place, b"doctor")?.lock()?;
     for subdirectory in directory.subdirectories() {
         Staged::new(&subdirectory, place, b"doctor")?;
     }

@@ -5,7 +5,7 @@ use std::{
     io::{self, ErrorKind, Read, Write},
     path::{Path, PathBuf},
     sync::{OnceLock, atomic::AtomicU64},
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use super::{
@@ -15,12 +15,16 @@ use super::{
 };
 use crate::{
     types::{error::StoreError, key::Key},
-    util::sys,
+    util::{
+        sync::Mutex,
+        sys::{self, HashMap},
+    },
 };
 
 const VERSION_FILE: &str = "distlock-version";
 const SHARDS: &str = "shards";
 const RECORDS: &str = "records";
+const ALIVE: &str = "alive";
 /// Files are written here before they get their names.
 const STAGING: &str = "staging";
 
@@ -35,10 +39,12 @@ pub(super) struct Directory {
     /// together.
     pub(super) root: PathBuf,
     /// Whether the store is only used to look at locks, and so must not create the directory.
-    is_observer: bool,
+    pub(super) is_observer: bool,
     is_prepared: OnceLock<()>,
     /// The highest fencing token that this process has [reserved](super::reservations).
     pub(super) reserved_up_to: AtomicU64,
+    /// For each shard that was found with a time in the future: that time, and how far ahead it was.
+    pub(super) shards_ahead: Mutex<HashMap<u8, (SystemTime, Duration)>>,
 }
 
 /// Returns the number of the key's shard. The hash must be the same in every version.
@@ -48,7 +54,13 @@ pub(super) fn shard_of(key: &Key) -> u8 {
 
 impl Directory {
     pub(super) fn new(root: PathBuf, is_observer: bool) -> Self {
-        Self { root, is_observer, is_prepared: OnceLock::new(), reserved_up_to: AtomicU64::new(0) }
+        Self {
+            root,
+            is_observer,
+            is_prepared: OnceLock::new(),
+            reserved_up_to: AtomicU64::new(0),
+            shards_ahead: Mutex::default(),
+        }
     }
 
     pub(super) fn shard(&self, shard: u8) -> PathBuf {
@@ -72,9 +84,23 @@ impl Directory {
         Ok(folder)
     }
 
+    /// Returns the directory with the files that show which [processes are alive](super::presence).
+    pub(super) fn alive(&self) -> PathBuf {
+        self.root.join(ALIVE)
+    }
+
+    /// Creates [that directory](Self::alive) if it is missing, and returns it.
+    pub(super) fn prepare_alive(&self) -> Result<PathBuf, StoreError> {
+        self.create_subdirectory(&self.alive())?;
+        Ok(self.alive())
+    }
+
     /// Returns the existing directories in which operations create files, apart from those of the records' shards.
     pub(super) fn subdirectories(&self) -> impl Iterator<Item = PathBuf> {
-        [SHARDS, RECORDS, STAGING].into_iter().map(|name| self.root.join(name)).filter(|path| path.exists())
+        [SHARDS, RECORDS, ALIVE, STAGING]
+            .into_iter()
+            .map(|name| self.root.join(name))
+            .filter(|path| path.exists())
     }
 
     pub(super) fn record(&self, key: &Key) -> PathBuf {
@@ -226,9 +252,9 @@ impl Staged {
         self.file.sync_all().map_err(|error| errors::io("sync", &self.path, error))
     }
 
-    /// Checks that the file system has file locks.
-    pub(super) fn check_locking(&self) -> Result<(), StoreError> {
-        let locked = self.file.try_lock().map_err(io::Error::from).and_then(|()| self.file.unlock());
+    /// Locks the file, for as long as the returned descriptor is open.
+    pub(super) fn lock(&self) -> Result<File, StoreError> {
+        let locked = self.file.try_lock().map_err(io::Error::from).and_then(|()| self.file.try_clone());
         locked.map_err(|error| errors::io("lock", &self.path, error))
     }
 

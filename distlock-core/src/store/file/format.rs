@@ -8,10 +8,14 @@ use std::time::Duration;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::{clock, owner::StoredOwner};
+use super::{
+    clock,
+    owner::{StoredOwner, Token},
+};
 use crate::{
     store::rules::{DoneRecord, Entry, Lease, Queue, Request, Waiter},
     types::{limits::MAX_BUILT_IN_PERMITS, token::FencingToken},
+    util::sys::HashMap,
 };
 
 pub(super) const VERSION: u64 = 1;
@@ -89,11 +93,21 @@ impl<'a> Row<'a> {
     }
 }
 
+/// Names the file whose lock shows that an owner's process is [alive](super::presence).
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct Mark {
+    pub(super) boot: Uuid,
+    pub(super) id: u64,
+    pub(super) inode: u64,
+}
+
 /// What a shard stores for one key.
 pub(super) struct KeyState {
     pub(super) entry: Entry<StoredOwner>,
     /// When the key was last granted, which determines how often its waiters poll.
     pub(super) granted_at: Instant,
+    /// The owners that end with their process. Marks come last, where earlier versions ignore them.
+    pub(super) marks: HashMap<Token, Mark>,
 }
 
 impl KeyState {
@@ -109,7 +123,7 @@ impl KeyState {
         writer.time(self.granted_at);
         let (leases, waiters) = (self.entry.leases.iter().collect::<Vec<_>>(), self.entry.queue.waiters());
         writer.number(leases.len() as u64);
-        for lease in leases {
+        for lease in &leases {
             writer.bytes(lease.owner.as_bytes());
             writer.number(lease.permit as u64);
             writer.time(lease.expires);
@@ -125,6 +139,15 @@ impl KeyState {
             writer.time(waiter.request.waiting_since);
             writer.number(clock::duration_to_micros(waiter.request.ttl));
             writer.number(waiter.must_retry.into());
+        }
+        let owners =
+            leases.iter().map(|lease| &lease.owner).chain(waiters.iter().map(|waiter| &waiter.request.owner));
+        for (token, mark) in owners.filter_map(|owner| self.marks.get_key_value(&owner.token())) {
+            let (boot_high, boot_low) = mark.boot.as_u64_pair();
+            writer.bytes(token);
+            for number in [boot_high, boot_low, mark.id, mark.inode] {
+                writer.number(number);
+            }
         }
         writer.0
     }
@@ -158,8 +181,36 @@ impl KeyState {
             })
         });
         entry.queue = Queue::of(waiters.collect::<Option<_>>()?);
-        Some(Self { entry, granted_at })
+        let marks = std::iter::from_fn(|| reader.mark()).collect();
+        Some(Self { entry, granted_at, marks })
     }
+
+    /// Moves all deadlines back by `shift`.
+    fn shift_back(mut self, shift: Duration) -> Self {
+        let back = |time: &mut Instant| *time = clock::earlier_by(*time, shift);
+        back(&mut self.granted_at);
+        for owner in self.entry.leases.iter().map(|lease| lease.owner).collect::<Vec<_>>() {
+            self.entry.leases.update(&owner, |lease| back(&mut lease.expires));
+        }
+        let mut waiters = self.entry.queue.waiters().to_vec();
+        for waiter in &mut waiters {
+            back(&mut waiter.expires);
+            back(&mut waiter.request.waiting_since);
+        }
+        self.entry.queue = Queue::of(waiters);
+        self
+    }
+}
+
+/// Returns a shard's body with all deadlines moved back by `shift`, or `None` if the body is damaged.
+pub(super) fn shift_back(body: &[u8], shift: Duration) -> Option<Vec<u8>> {
+    let mut shifted = Writer::default();
+    for row in Row::decode_all(body)? {
+        let state = KeyState::decode(row.state)?.shift_back(shift).encode();
+        Row { key: row.key, until: clock::earlier_by(row.until, shift), state: &state }
+            .append_to(&mut shifted);
+    }
+    Some(shifted.0)
 }
 
 /// Encodes the completion record of a full key.
@@ -257,6 +308,12 @@ impl<'a> Reader<'a> {
 
     fn text(&mut self) -> Option<&'a str> {
         str::from_utf8(self.bytes()?).ok()
+    }
+
+    fn mark(&mut self) -> Option<(Token, Mark)> {
+        let token = self.bytes()?.try_into().ok()?;
+        let boot = Uuid::from_u64_pair(self.number()?, self.number()?);
+        Some((token, Mark { boot, id: self.number()?, inode: self.number()? }))
     }
 
     fn owner(&mut self) -> Option<StoredOwner> {

@@ -1,12 +1,13 @@
 //! The store for the processes of one machine, which keeps the state of the shared [rules](super::rules) in files.
 //!
 //! An operation locks its key's shard, reads it, applies the rules, writes it and unlocks it. The file lock only
-//! lasts for that operation. A lease is a row in the shard, and expires by the wall clock.
+//! lasts for that operation. A lease is a row in the shard, and expires by the wall clock or ends with its process.
 //!
 //! The modules, from the top down:
 //! - [`client`] sends operations to the [`worker`] thread, which also polls for each waiter's [`watch`].
 //! - [`diagnose`] checks the directory, and [`mounts`] finds its file system.
 //! - [`state`] is a shard in memory, and [`shard`] is its file.
+//! - [`takeover`] removes the leases of dead processes, whose death [`presence`] proves.
 //! - [`records`] has the completion records, and [`reservations`] protects fencing tokens from a power failure.
 //! - [`directory`] has the layout, and creates files.
 //! - [`format`](mod@format) has the files' bytes, with their [`owner`] tokens and the times of the [`clock`].
@@ -43,10 +44,12 @@ mod format;
 mod mounts;
 mod owner;
 mod platform;
+mod presence;
 mod records;
 mod reservations;
 mod shard;
 mod state;
+mod takeover;
 mod url;
 mod watch;
 mod worker;
@@ -55,6 +58,7 @@ use client::Client;
 use diagnose::Scope;
 use directory::{Directory, shard_of};
 use owner::StoredOwner;
+pub use presence::share_presence;
 use shard::Access;
 use state::State;
 
@@ -91,7 +95,8 @@ async fn probe(client: Arc<Client>, is_observer: bool) -> Result<(), StoreError>
     let check = move |directory: &Directory| {
         directory.prepare()?;
         if !is_observer {
-            directory.stage(b"probe")?.check_locking()?;
+            // The file system must have file locks.
+            directory.stage(b"probe")?.lock()?;
         }
         Ok(Scope::of(&directory.root))
     };
@@ -142,11 +147,13 @@ impl FileStore {
     fn acquire_with(
         &self,
         key: &Key,
+        &owner: &OwnerToken,
         fenced: bool,
-        acquire: impl FnOnce(&mut Transaction<StoredOwner>) -> Acquired + Send + 'static,
+        acquire: impl FnOnce(&mut Transaction<StoredOwner>, StoredOwner) -> Acquired + Send + 'static,
     ) -> StoreFuture<Acquired> {
-        let acquired = self.execute(key, Access::Write, |state, key| {
-            let acquired = state.with_key(key, acquire)?;
+        let acquired = self.execute(key, Access::Write, move |state, key| {
+            state.remove_dead_ahead_of(key, (&owner).into())?;
+            let acquired = state.with_owner(key, &owner, acquire)?;
             if matches!(acquired, Acquired::Granted { .. }) {
                 state.key(key)?.granted_at = state.now;
             }
@@ -207,7 +214,7 @@ impl FileStore {
 fn list_leases(state: &mut State, namespace: &str, prefix: &str) -> Result<Vec<Holder>, StoreError> {
     let mut holders = Vec::new();
     for key in state.keys(namespace).iter().filter(|key| key.name().starts_with(prefix)) {
-        holders.extend(state.with_key(key, |txn| with_longest_wait(txn, txn.holders()))?);
+        holders.extend(state.with_live_owners(key, |txn| with_longest_wait(txn, txn.holders()))?);
     }
     Ok(holders)
 }
@@ -235,8 +242,7 @@ impl Store for FileStore {
     }
 
     fn acquire(&self, key: &Key, owner: &OwnerToken, ttl: Duration, fenced: bool) -> StoreFuture<Acquired> {
-        let owner = owner.into();
-        self.acquire_with(key, fenced, move |txn| txn.acquire(owner, ttl, fenced, None))
+        self.acquire_with(key, owner, fenced, move |txn, owner| txn.acquire(owner, ttl, fenced, None))
     }
 
     fn acquire_or_enqueue(
@@ -247,8 +253,8 @@ impl Store for FileStore {
         fenced: bool,
         enqueue: Enqueue,
     ) -> StoreFuture<Acquired> {
-        let (owner, waiting_since) = (owner.into(), clock::from_callers(enqueue.waiting_since));
-        self.acquire_with(key, fenced, move |txn| {
+        let waiting_since = clock::from_callers(enqueue.waiting_since);
+        self.acquire_with(key, owner, fenced, move |txn, owner| {
             let acquired = txn.acquire_or_enqueue(Request { owner, ttl, fenced, waiting_since });
             // A watch only reads, so the request itself makes these two changes.
             txn.entry.queue.acknowledge(&owner);
@@ -269,9 +275,10 @@ impl Store for FileStore {
         })
     }
 
-    fn renew(&self, key: &Key, owner: &OwnerToken, ttl: Duration) -> StoreFuture<bool> {
-        let owner = owner.into();
-        self.execute(key, Access::Write, move |state, key| state.with_key(key, |txn| txn.renew(owner, ttl)))
+    fn renew(&self, key: &Key, &owner: &OwnerToken, ttl: Duration) -> StoreFuture<bool> {
+        self.execute(key, Access::Write, move |state, key| {
+            state.with_owner(key, &owner, |txn, owner| txn.renew(owner, ttl))
+        })
     }
 
     fn release(&self, key: &Key, owner: &OwnerToken) -> StoreFuture<bool> {
@@ -287,8 +294,9 @@ impl Store for FileStore {
         lasts: Duration,
         result: &str,
     ) -> StoreFuture<bool> {
-        let (store, record_key, owner) = (Self(Arc::clone(&self.0)), key.clone(), owner.into());
-        let record = DoneRecord { by: owner, until: clock::now() + lasts, result: result.to_owned() };
+        let (store, record_key, owner) = (Self(Arc::clone(&self.0)), key.clone(), *owner);
+        let record =
+            DoneRecord { by: (&owner).into(), until: clock::now() + lasts, result: result.to_owned() };
         let publish = async move {
             let key = record_key.clone();
             let prepare =
@@ -296,7 +304,7 @@ impl Store for FileStore {
             // A retry would start the sync again, so a slow disk gets as long as the lease lasts.
             let prepared = store.0.run_unlocked_within(ttl, prepare).await?;
             let publish = store.execute(&key, Access::Write, move |state, key| {
-                if !state.with_key(key, |txn| txn.renew_for_completion(owner, ttl))? {
+                if !state.with_owner(key, &owner, |txn, owner| txn.renew_for_completion(owner, ttl))? {
                     return Ok(false);
                 }
                 prepared.publish().map(|()| true)
@@ -318,8 +326,9 @@ impl Store for FileStore {
 
     fn inspect(&self, key: &Key) -> StoreFuture<Option<Holder>> {
         self.execute(key, Access::Read, |state, key| {
-            let held = state
-                .with_key(key, |txn| with_longest_wait(txn, Vec::from_iter(txn.holder(key.permit()))))?;
+            let held = state.with_live_owners(key, |txn| {
+                with_longest_wait(txn, Vec::from_iter(txn.holder(key.permit())))
+            })?;
             if held.is_empty() && key.permit() == 0 {
                 return Ok(records::get(state.directory, key)?.map(|done| done.holder));
             }
@@ -329,7 +338,7 @@ impl Store for FileStore {
 
     fn inspect_all(&self, key: &Key) -> StoreFuture<Vec<Holder>> {
         self.execute(key, Access::Read, |state, key| {
-            let mut holders = state.with_key(key, |txn| with_longest_wait(txn, txn.holders()))?;
+            let mut holders = state.with_live_owners(key, |txn| with_longest_wait(txn, txn.holders()))?;
             if holders.first().is_none_or(|holder| holder.permit > 0)
                 && let Some(done) = records::get(state.directory, key)?
             {

@@ -13,6 +13,9 @@ use crate::{
     },
 };
 
+/// The hyphenated UUID at the start of an encoded owner token.
+pub(super) type Token = [u8; 36];
+
 /// The encoded owner token of any process.
 ///
 /// An [`OwnerToken`] would not do, because its label is never freed, and each process has a different label.
@@ -29,6 +32,11 @@ impl StoredOwner {
         let mut bytes = [0; _];
         bytes.get_mut(..encoded.len())?.copy_from_slice(encoded);
         Some(Self { bytes, len: u8::try_from(encoded.len()).ok().filter(|len| *len > 0)? })
+    }
+
+    /// Returns the token without its label.
+    pub(super) fn token(&self) -> Token {
+        self.bytes.first_chunk().copied().unwrap_or([0; _])
     }
 
     pub(super) fn as_bytes(&self) -> &[u8] {

@@ -11,11 +11,13 @@ use uuid::Uuid;
 
 #[cfg(not(unix))]
 pub(super) use other::{
-    copy_access, create_private_directory, describe_owner, is_world_writable, sync_directory,
+    copy_access, create_private_directory, describe_owner, inode, is_world_writable, may_have_name,
+    sync_directory,
 };
 #[cfg(unix)]
 pub(super) use unix::{
-    copy_access, create_private_directory, describe_owner, is_world_writable, sync_directory,
+    copy_access, create_private_directory, describe_owner, inode, is_world_writable, may_have_name,
+    sync_directory,
 };
 
 /// Returns the random ID that Linux generates at each boot, or the nil UUID on other systems.
@@ -25,6 +27,12 @@ pub(super) fn boot_id() -> Uuid {
         Uuid::try_parse(text.trim()).unwrap_or_default()
     });
     *ID
+}
+
+/// Returns whether equal [boot IDs](boot_id) show that two processes share a kernel's file locks. Only Linux has
+/// sandboxes with separate ones, so the nil ID is enough elsewhere.
+pub(super) fn can_compare_boots() -> bool {
+    !cfg!(target_os = "linux") || !boot_id().is_nil()
 }
 
 /// Returns when the machine booted, if the system reports it.
@@ -93,6 +101,14 @@ mod unix {
         Some(format!("`{}` belongs to user {user} and group {group} with mode {mode:o}, so ", path.display()))
     }
 
+    pub(in crate::store::file) fn inode(file: &File) -> Option<u64> {
+        file.metadata().ok().map(|metadata| metadata.ino())
+    }
+
+    pub(in crate::store::file) fn may_have_name(file: &File) -> bool {
+        !file.metadata().is_ok_and(|metadata| metadata.nlink() == 0)
+    }
+
     pub(in crate::store::file) fn is_world_writable(path: &Path) -> bool {
         fs::metadata(path).is_ok_and(|metadata| metadata.mode() & 0o002 != 0)
     }
@@ -119,6 +135,15 @@ mod other {
 
     pub(in crate::store::file) fn describe_owner(_path: &Path) -> Option<String> {
         None
+    }
+
+    /// std has no stable way to identify a file on Windows.
+    pub(in crate::store::file) fn inode(_file: &fs::File) -> Option<u64> {
+        Some(0)
+    }
+
+    pub(in crate::store::file) fn may_have_name(_file: &fs::File) -> bool {
+        true
     }
 
     pub(in crate::store::file) fn is_world_writable(_path: &Path) -> bool {

@@ -13,7 +13,7 @@ use std::{
 use super::{
     directory::Directory,
     errors,
-    format::{Header, Invalid, checksum},
+    format::{self, Header, Invalid, checksum},
     platform,
 };
 use crate::types::error::StoreError;
@@ -24,7 +24,7 @@ const FIRST_READ: usize = 4096;
 /// A file is truncated once this many bytes at its end are unused.
 const SHRINK_BY: u64 = 64 * 1024;
 
-/// How far a file's modification time may be in the future without the clock having been reset.
+/// How far a damaged file's modification time may be in the future without the clock having been reset.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,6 +39,8 @@ pub(super) enum Access {
 pub(super) struct Contents {
     pub(super) fence: u64,
     pub(super) body: Vec<u8>,
+    /// Whether the body's times were corrected for a clock that is behind. It must then be written even if unchanged.
+    pub(super) is_shifted: bool,
 }
 
 /// An open and locked shard. It only lives for one batch of operations, so that a forked child inherits no lock.
@@ -46,7 +48,7 @@ pub(super) struct Shard {
     path: PathBuf,
     /// `None` if the shard is only read, and does not exist yet.
     file: Option<File>,
-    /// `None` if the file's contents are from an earlier boot.
+    /// `None` if a power failure has damaged the file.
     header: Option<Header>,
 }
 
@@ -66,7 +68,7 @@ impl Shard {
             Err(TryLockError::WouldBlock) => return Ok(None),
             Err(TryLockError::Error(error)) => return Err(errors::io("lock", &path, error)),
         }
-        let read = read_current(&file, &path);
+        let read = read_current(directory, number, &file, &path);
         let mut shard = Self { path, file: Some(file), header: None };
         let contents;
         (shard.header, contents) = read?;
@@ -76,7 +78,7 @@ impl Shard {
     /// Reads a shard without locking it. Returns `None` if a write interferes, and after any other failure.
     pub(super) fn peek(directory: &Directory, number: u8) -> Option<Contents> {
         let (header, body) = read(&File::open(directory.shard(number)).ok()?).ok()?;
-        Some(Contents { fence: header.ok()?.fence, body: body? })
+        Some(Contents { fence: header.ok()?.fence, body: body?, is_shifted: false })
     }
 
     /// Replaces the contents, and unlocks the shard. After an error, the shard is still intact.
@@ -109,31 +111,59 @@ fn open(directory: &Directory, path: &Path, access: Access) -> Result<Option<Fil
     opened.map(Some).map_err(|error| errors::io("open", path, error))
 }
 
-/// Reads a locked shard. A shard from an earlier boot has no header, and only keeps its fencing counter.
-fn read_current(file: &File, path: &Path) -> Result<(Option<Header>, Contents), StoreError> {
+/// Reads a locked shard. A shard that a power failure has damaged has no header, and only keeps its fencing counter.
+///
+/// An intact shard is never discarded, because a container can look as if it had booted after the shard was written.
+fn read_current(
+    directory: &Directory,
+    number: u8,
+    file: &File,
+    path: &Path,
+) -> Result<(Option<Header>, Contents), StoreError> {
     match read(file).map_err(|error| errors::io("read", path, error))? {
         (Err(Invalid::Newer(version)), _) => Err(errors::newer_format(path, version)),
-        (header, _) if is_from_earlier_boot(header.ok(), path) => {
-            Ok((None, Contents { fence: header.map_or(0, |header| header.fence), body: Vec::new() }))
+        (Ok(header), Some(mut body)) => {
+            let shift = if is_from_this_boot(header) { None } else { time_ahead(directory, number, file) };
+            if let Some(shift) = shift {
+                body = format::shift_back(&body, shift).ok_or_else(|| errors::damaged_shard(path))?;
+            }
+            Ok((Some(header), Contents { fence: header.fence, body, is_shifted: shift.is_some() }))
         }
-        (Ok(header), Some(body)) => Ok((Some(header), Contents { fence: header.fence, body })),
+        (header, _) if !header.is_ok_and(is_from_this_boot) && is_modified_before_boot(path) => {
+            Ok((None, Contents { fence: header.map_or(0, |header| header.fence), ..Contents::default() }))
+        }
         _ => Err(errors::damaged_shard(path)),
     }
 }
 
-/// Returns whether the shard's holders have certainly died in a reboot.
+fn is_from_this_boot(header: Header) -> bool {
+    !header.boot.is_nil() && header.boot == platform::boot_id()
+}
+
+/// Returns how far the shard's modification time is ahead of the clock, as on a machine that has booted without a
+/// hardware clock.
 ///
-/// A different boot ID is not enough, because some container runtimes give each container its own.
-fn is_from_earlier_boot(header: Option<Header>, path: &Path) -> bool {
-    if header.is_some_and(|header| header.boot == platform::boot_id()) {
-        return false;
+/// The shard was not written later than now, so moving its deadlines back by this much shortens no lease. The first
+/// result is kept, so that the leases also expire for a process that only reads.
+fn time_ahead(directory: &Directory, number: u8, file: &File) -> Option<Duration> {
+    let modified = file.metadata().and_then(|metadata| metadata.modified()).ok()?;
+    let mut known = directory.shards_ahead.lock();
+    if let Some(&(_, shift)) = known.get(&number).filter(|(time, _)| *time == modified) {
+        return Some(shift);
     }
+    let shift = modified.duration_since(SystemTime::now()).ok()?;
+    known.insert(number, (modified, shift));
+    Some(shift)
+}
+
+/// Returns whether a damaged shard was last written before this boot, so that its holders are gone.
+fn is_modified_before_boot(path: &Path) -> bool {
     // The caller overwrites the shard, which must not happen to the target of a stray link.
     let metadata = fs::symlink_metadata(path).ok().filter(fs::Metadata::is_file);
     let modified = metadata.and_then(|metadata| metadata.modified().ok());
     let (Some(modified), Some(booted)) = (modified, platform::boot_time()) else { return false };
     // A machine without a hardware clock can boot with its clock behind the shard.
-    modified < booted || (header.is_some() && modified > SystemTime::now() + CLOCK_TOLERANCE)
+    modified < booted || modified > SystemTime::now() + CLOCK_TOLERANCE
 }
 
 /// A shard's header, and its body if that is intact.
@@ -158,7 +188,7 @@ fn read(mut file: &File) -> io::Result<Parts> {
     Ok((Ok(header), (checksum(&body) == header.body_checksum).then_some(body)))
 }
 
-fn write(mut file: &File, old: Option<Header>, Contents { fence, body }: &Contents) -> io::Result<()> {
+fn write(mut file: &File, old: Option<Header>, Contents { fence, body, .. }: &Contents) -> io::Result<()> {
     let mut write_at =
         |offset, bytes: &[u8]| file.seek(SeekFrom::Start(offset)).and_then(|_| file.write_all(bytes));
     let empty = Header::empty(platform::boot_id(), *fence);

@@ -8,16 +8,17 @@ use super::{
     clock,
     directory::Directory,
     errors,
-    format::{KeyState, Row, Writer},
+    format::{KeyState, Mark, Row, Writer},
     owner::StoredOwner,
     shard::Contents,
+    takeover::Takeover,
 };
 use crate::{
     store::{
         cache::SweptMap,
         rules::{Entry, Fences, Transaction},
     },
-    types::{error::StoreError, key::Key},
+    types::{error::StoreError, key::Key, token::OwnerToken},
     util::{sync::Mutex, sys::HashMap},
 };
 
@@ -33,6 +34,9 @@ pub(super) struct State<'a> {
     rows: Vec<Row<'a>>,
     decoded: HashMap<Key, KeyState>,
     fences: Fences,
+    takeover: Takeover<'a>,
+    /// When the last lease or waiter expires that this batch has given the store's mark.
+    pub(super) marked_until: Option<Instant>,
     /// Read after the shard, and so after every request of the batch was sent.
     pub(super) now: Instant,
 }
@@ -45,13 +49,57 @@ impl<'a> State<'a> {
         contents: &'a Contents,
         fence_floor: u64,
         queued: &'a Queued,
+        own_mark: Option<Mark>,
     ) -> Result<Self, StoreError> {
         let mut rows =
             Row::decode_all(&contents.body).ok_or_else(|| errors::damaged_shard(&directory.shard(number)))?;
         let now = clock::now();
         rows.retain(|row| row.until > now);
         let fences = Fences { last: contents.fence.max(fence_floor), ..Fences::default() };
-        Ok(Self { directory, number, queued, rows, decoded: HashMap::default(), fences, now })
+        let (decoded, takeover) = (HashMap::default(), Takeover::new(directory, own_mark));
+        Ok(Self { directory, number, queued, rows, decoded, fences, takeover, marked_until: None, now })
+    }
+
+    /// Runs an operation that can create or extend the owner's lease or wait, and marks that as this store's.
+    pub(super) fn with_owner<T>(
+        &mut self,
+        key: &Key,
+        owner: &OwnerToken,
+        operation: impl FnOnce(&mut Transaction<StoredOwner>, StoredOwner) -> T,
+    ) -> Result<T, StoreError> {
+        let stored = owner.into();
+        let output = self.with_key(key, |txn| operation(txn, stored))?;
+        if let Some(state) = self.decoded.get_mut(key)
+            && self.takeover.mark(state, stored, owner.allows_takeover())
+        {
+            let lease = state.entry.leases.get(&stored).map(|lease| lease.expires);
+            let wait = state.entry.queue.get(&stored).map(|waiter| waiter.expires);
+            self.marked_until = self.marked_until.max(lease).max(wait);
+        }
+        Ok(output)
+    }
+
+    /// Removes the dead holders and waiters that keep `owner` from getting the key.
+    pub(super) fn remove_dead_ahead_of(&mut self, key: &Key, owner: StoredOwner) -> Result<(), StoreError> {
+        let is_blocked =
+            !self.key(key)?.marks.is_empty() && self.with_key(key, |txn| txn.permit_for(owner).is_none())?;
+        if is_blocked && let Some(state) = self.decoded.get_mut(key) {
+            self.takeover.remove_ahead_of(state, key, owner);
+        }
+        Ok(())
+    }
+
+    /// Like [`with_key`](Self::with_key), after removing all dead holders and waiters.
+    pub(super) fn with_live_owners<T>(
+        &mut self,
+        key: &Key,
+        operation: impl FnOnce(&mut Transaction<StoredOwner>) -> T,
+    ) -> Result<T, StoreError> {
+        self.key(key)?;
+        if let Some(state) = self.decoded.get_mut(key) {
+            self.takeover.remove_all(state);
+        }
+        self.with_key(key, operation)
     }
 
     /// Runs `operation` on the key's entry.
@@ -77,7 +125,7 @@ impl<'a> State<'a> {
             self.decoded.insert(key.clone(), KeyState::decode(self.rows[at].state).ok_or_else(damaged)?);
             self.rows.swap_remove(at);
         }
-        let new = || KeyState { entry: Entry::default(), granted_at: self.now };
+        let new = || KeyState { entry: Entry::default(), granted_at: self.now, marks: HashMap::default() };
         Ok(self.decoded.entry(key.clone()).or_insert_with(new))
     }
 
@@ -103,6 +151,6 @@ impl<'a> State<'a> {
         for row in rows {
             row.append_to(&mut body);
         }
-        Contents { fence: self.fences.last, body: body.0 }
+        Contents { fence: self.fences.last, body: body.0, is_shifted: false }
     }
 }

@@ -10,7 +10,7 @@ use std::{
 
 use tokio::sync::oneshot;
 
-use super::{directory::shard_of, owner::StoredOwner, state::State};
+use super::{directory::shard_of, owner::StoredOwner, state::State, takeover::FIRST_WAITERS};
 use crate::types::key::Key;
 
 /// The first waiter polls this many times within the time that the key has been held so far. Polling thus adds a
@@ -18,10 +18,13 @@ use crate::types::key::Key;
 const POLLS_PER_HOLD: u32 = 16;
 
 const MIN_DELAY: Duration = Duration::from_millis(1);
-const MAX_DELAY: Duration = Duration::from_millis(500);
 
-/// A waiter far back may exceed [`MAX_DELAY`], with this much for each position in the queue.
-const MAX_DELAY_PER_POSITION: Duration = Duration::from_millis(50);
+/// The longest delay of the [`FIRST_WAITERS`]. Each later position adds as much again, because a long queue would use
+/// much of a core if all of it polled this fast.
+const MAX_DELAY: Duration = Duration::from_millis(50);
+
+/// The delay of an owner that is not in the queue.
+const DELAY_WITHOUT_ENTRY: Duration = Duration::from_millis(500);
 
 /// The delay after a failed read. Usually a write has interfered, and otherwise the next request reports the error.
 const DELAY_AFTER_FAILURE: Duration = Duration::from_millis(4);
@@ -72,6 +75,7 @@ impl Watch {
 
     /// Breaks if the waiter should send a request, and otherwise continues with the delay until the next poll.
     fn check(&self, state: &mut State) -> Option<ControlFlow<(), Duration>> {
+        state.remove_dead_ahead_of(&self.key, self.owner).ok()?;
         let granted_at = state.key(&self.key).ok()?.granted_at;
         let held_for = state.now.saturating_duration_since(granted_at);
         let checked = state.with_key(&self.key, |txn| {
@@ -79,13 +83,13 @@ impl Watch {
             // An owner whose entry has expired joins again with its next heartbeat.
             let Some((position, waiter)) = waiters.find(|(_, waiter)| waiter.request.owner == self.owner)
             else {
-                return Continue(MAX_DELAY);
+                return Continue(DELAY_WITHOUT_ENTRY);
             };
             if waiter.must_retry || txn.permit_for(self.owner).is_some() {
                 return Break(());
             }
-            let delay = (held_for / POLLS_PER_HOLD).clamp(MIN_DELAY, MAX_DELAY) * position;
-            Continue(delay.min(MAX_DELAY.max(MAX_DELAY_PER_POSITION * position)))
+            let delay = (held_for / POLLS_PER_HOLD).max(MIN_DELAY).saturating_mul(position);
+            Continue(delay.min(MAX_DELAY * (1 + position.saturating_sub(FIRST_WAITERS.into()))))
         });
         checked.ok()
     }

@@ -18,7 +18,9 @@ use tokio::sync::oneshot;
 
 use super::{
     directory::Directory,
-    errors, reservations,
+    errors,
+    presence::Presence,
+    reservations,
     shard::{Access, Contents, Shard},
     state::{Queued, State},
     watch::Watch,
@@ -80,6 +82,7 @@ struct Backlog {
 pub(super) struct Worker {
     directory: Arc<Directory>,
     queued: Arc<Queued>,
+    presence: Arc<Presence>,
     /// How long a job waits for its shard's lock.
     timeout: Duration,
     /// The lowest fencing token of this boot. Read on first use.
@@ -93,11 +96,19 @@ impl Worker {
     pub(super) fn start(
         directory: Arc<Directory>,
         queued: Arc<Queued>,
+        presence: Arc<Presence>,
         timeout: Duration,
     ) -> io::Result<Sender<Message>> {
         let (sender, messages) = mpsc::channel();
-        let worker =
-            Self { directory, queued, timeout, floor: None, backlogs: BTreeMap::new(), watches: Vec::new() };
+        let worker = Self {
+            directory,
+            queued,
+            presence,
+            timeout,
+            floor: None,
+            backlogs: BTreeMap::new(),
+            watches: Vec::new(),
+        };
         thread::Builder::new().name("distlock-file".to_owned()).spawn(move || worker.run(&messages))?;
         Ok(sender)
     }
@@ -170,16 +181,21 @@ impl Worker {
             None => *self.floor.insert(reservations::floor(directory)?),
         };
         let access = jobs.iter().map(|job| job.access).max().unwrap_or(Access::Read);
+        let takes_locks = access == Access::Write && !directory.is_observer;
+        let own_mark = if takes_locks { self.presence.prepare(directory) } else { self.presence.mark() };
         let Some((shard, old)) = Shard::try_lock(directory, number, access)? else { return Ok(()) };
-        let mut state = State::new(directory, number, &old, floor, &self.queued)?;
+        let mut state = State::new(directory, number, &old, floor, &self.queued, own_mark)?;
         let replies: Vec<_> = jobs.drain(..).map(|job| (job.operation)(Ok(&mut state))).collect();
+        if let Some(expiry) = state.marked_until {
+            self.presence.keep_until(expiry);
+        }
 
         let new = (access == Access::Write).then(|| state.encode());
         let has_token = |new: &Contents| new.fence > old.fence.max(floor);
         let written = match new.map(|new| (has_token(&new), new)) {
             // The acquire has normally reserved its token already, unless the counter is ahead of the clock.
             Some((true, new)) => reservations::cover(directory, new.fence).and_then(|()| shard.write(&new)),
-            Some((false, new)) if new.body != old.body => shard.write(&new),
+            Some((false, new)) if new.body != old.body || old.is_shifted => shard.write(&new),
             _ => {
                 drop(shard);
                 Ok(())
@@ -207,9 +223,9 @@ impl Worker {
         for (number, watches) in due {
             let contents = Shard::peek(&self.directory, number);
             let size = contents.as_ref().map_or(0, |contents| contents.body.len());
-            let mut state = contents
-                .as_ref()
-                .and_then(|contents| State::new(&self.directory, number, contents, 0, &self.queued).ok());
+            let mut state = contents.as_ref().and_then(|contents| {
+                State::new(&self.directory, number, contents, 0, &self.queued, self.presence.mark()).ok()
+            });
             for watch in watches {
                 self.watches.extend(watch.poll(state.as_mut().map(|state| (state, size))));
             }

@@ -36,6 +36,7 @@ pub(in crate::store) struct Queue<O> {
     changed: Option<Arc<Notify>>,
 }
 
+#[derive(Clone)]
 pub(in crate::store) struct Waiter<O> {
     pub(in crate::store) request: Request<O>,
     /// How many holders the waiter allows. Callers may disagree on that.

@@ -19,7 +19,7 @@ use crate::{
 /// distlock generates a new token for each acquisition. You need this type to implement a custom
 /// [`Store`](crate::Store).
 ///
-/// The token is a UUID v8 with a 48-bit timestamp and 74 bits from the operating system's random source.
+/// The token is a UUID v8 with a 48-bit timestamp and 73 bits from the operating system's random source.
 /// Anyone who knows the token can release the lease, so it never appears in `Debug` output, errors or logs.
 /// The label and the timestamp are not secret.
 #[derive(Clone, Copy)]
@@ -45,6 +45,20 @@ impl OwnerToken {
             let bytes = Uuid::new_v4().into_bytes();
             Self { uuid: timestamped_uuid(bytes), label: label.unwrap_or_else(Label::of_process) }
         })
+    }
+
+    /// Lets a store end this owner's lease as soon as its process has ended, or takes that permission away.
+    ///
+    /// This is a bit of the token, so that it passes through every wrapper of a store.
+    pub(crate) fn allowing_takeover(self, is_allowed: bool) -> Self {
+        let mut bytes = self.uuid.into_bytes();
+        bytes[TAKEOVER_BYTE] = bytes[TAKEOVER_BYTE] & !1 | u8::from(is_allowed);
+        Self { uuid: Uuid::from_bytes(bytes), ..self }
+    }
+
+    /// Only meaningful for a token of this process, because the bit is random in those of earlier versions.
+    pub(crate) fn allows_takeover(&self) -> bool {
+        self.uuid.as_bytes()[TAKEOVER_BYTE] & 1 == 1
     }
 
     /// Returns a token that belongs to no caller, with the same label and timestamp as this token.
@@ -111,11 +125,15 @@ pub(super) const TOKEN_BYTES: usize = 36;
 /// The length of a token's timestamp, which counts milliseconds since 1970 and lasts until the year 10889.
 const TIMESTAMP_BYTES: usize = 6;
 
+/// The byte whose lowest bit is [`OwnerToken::allows_takeover`]. Its upper half has the UUID's version.
+const TAKEOVER_BYTE: usize = TIMESTAMP_BYTES;
+
 /// Builds a UUID v8 from random bytes, replacing the first bytes with the current time. The Lua scripts use
 /// the UUID version to distinguish the current lock format from older ones.
 fn timestamped_uuid(mut bytes: [u8; 16]) -> Uuid {
     let millis = (WallClock::default().micros() / 1000).to_be_bytes();
     bytes[..TIMESTAMP_BYTES].copy_from_slice(&millis[8 - TIMESTAMP_BYTES..]);
+    bytes[TAKEOVER_BYTE] &= !1;
     Builder::from_custom_bytes(bytes).into_uuid()
 }
 

@@ -1,0 +1,181 @@
+//! Proves that a process has ended, so that its leases need not last until their TTL.
+//!
+//! Each store keeps one file in `alive/` open and locked. The kernel unlocks it when the last process that has the
+//! descriptor is gone, however that process ends. The store's leases and waiters carry a [`Mark`] that names the file,
+//! and whoever can lock that file may remove them. No process IDs are involved, so namespaces and reused IDs do not
+//! matter.
+//!
+//! **The descriptor is only ever closed, and never unlocked.** An unlock would also apply to every process that shares
+//! the descriptor, such as the parent of a forked child.
+
+use std::{
+    fs::{self, File},
+    io, mem,
+    path::{Path, PathBuf},
+    sync::{Arc, Weak},
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use tokio::time::Instant;
+
+use super::{clock, directory::Directory, format::Mark, platform};
+use crate::{
+    types::error::StoreError,
+    util::{sync::Mutex, sys},
+};
+
+/// How often a busy store looks whether its file still exists, or retries creating it.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How far beyond the last expiry a file is kept, so that its time rarely has to be set.
+const KEEP_SLACK: Duration = Duration::from_secs(10);
+
+/// The presences of all file stores in this process.
+static ALL: Mutex<Vec<Weak<Presence>>> = Mutex::new(Vec::new());
+
+/// One store's file in `alive/`.
+#[derive(Default)]
+pub(super) struct Presence(Mutex<Inner>);
+
+#[derive(Default)]
+struct Inner {
+    file: Option<OwnFile>,
+    checked_at: Option<std::time::Instant>,
+    /// Set once the store has been dropped or its descriptor shared. Other processes would not have a new file open.
+    is_final: bool,
+}
+
+struct OwnFile {
+    file: File,
+    path: PathBuf,
+    mark: Mark,
+    /// The file's modification time, before which no [sweep] deletes it.
+    kept_until: Instant,
+}
+
+impl Presence {
+    pub(super) fn new() -> Arc<Self> {
+        let (presence, mut all) = (Arc::<Self>::default(), ALL.lock());
+        all.retain(|other| other.strong_count() > 0);
+        all.push(Arc::downgrade(&presence));
+        presence
+    }
+
+    /// Returns the store's mark, after creating its file if a cleaner has deleted it or there is none yet.
+    ///
+    /// A failure is no error, because a lease without a mark still expires.
+    pub(super) fn prepare(&self, directory: &Directory) -> Option<Mark> {
+        let mut inner = self.0.lock();
+        if !inner.is_final && inner.checked_at.is_none_or(|at| at.elapsed() >= CHECK_INTERVAL) {
+            inner.checked_at = Some(std::time::Instant::now());
+            if platform::can_compare_boots() && !inner.file.as_ref().is_some_and(|own| own.path.exists()) {
+                sweep(&directory.alive());
+                if let Some(old) = mem::replace(&mut inner.file, OwnFile::create(directory).ok()) {
+                    old.delete();
+                }
+            }
+        }
+        inner.file.as_ref().map(|own| own.mark)
+    }
+
+    /// Returns the store's mark, if it has a file.
+    pub(super) fn mark(&self) -> Option<Mark> {
+        self.0.lock().file.as_ref().map(|own| own.mark)
+    }
+
+    /// Keeps the file from being swept before `expiry`, even if this process dies.
+    pub(super) fn keep_until(&self, expiry: Instant) {
+        if let Some(own) = self.0.lock().file.as_mut().filter(|own| own.kept_until < expiry) {
+            own.kept_until = expiry + KEEP_SLACK;
+            let _ =
+                own.file.set_modified(UNIX_EPOCH + Duration::from_micros(clock::to_micros(own.kept_until)));
+        }
+    }
+
+    /// Deletes the file when its store is dropped. Leases that remain then last until their TTL, because their holder
+    /// may be using another store.
+    pub(super) fn withdraw(&self) {
+        let mut inner = self.0.lock();
+        inner.is_final = true;
+        if let Some(own) = inner.file.take() {
+            own.delete();
+        }
+    }
+}
+
+impl OwnFile {
+    fn create(directory: &Directory) -> Result<Self, StoreError> {
+        let (id, _) = sys::random_uuid().as_u64_pair();
+        let path = directory.prepare_alive()?.join(file_name(id));
+        // The file is locked before it gets its name, so nobody ever finds it unlocked.
+        let staged = directory.stage(&[])?;
+        let file = staged.lock()?;
+        staged.replace(&path)?;
+        let mark = Mark { boot: platform::boot_id(), id, inode: platform::inode(&file).unwrap_or_default() };
+        Ok(Self { file, path, mark, kept_until: clock::now() })
+    }
+
+    fn delete(self) {
+        // The file can still have a name, for example if its directory was moved. Closing it would then look like the end
+        // of this process.
+        if fs::remove_file(&self.path).is_err() && platform::may_have_name(&self.file) {
+            mem::forget(self.file);
+        }
+    }
+}
+
+fn file_name(id: u64) -> String {
+    format!("{id:016x}")
+}
+
+/// Returns whether every process that had the marked file open has certainly ended.
+pub(super) fn has_ended(directory: &Directory, mark: Mark) -> bool {
+    // A sandbox with its own boot ID may have its own file locks too, and would find every file unlocked.
+    if mark.boot != platform::boot_id() || !platform::can_compare_boots() {
+        return false;
+    }
+    let path = directory.alive().join(file_name(mark.id));
+    let Some(file) = open_if_unlocked(&path) else { return false };
+    // A copy of the directory has unlocked files with the same names. And a store that was dropped has deleted its file
+    // just before closing it.
+    platform::inode(&file) == Some(mark.inode) && path.exists()
+}
+
+/// The lock is shared, so that several processes can test one file at the same time.
+fn open_if_unlocked(path: &Path) -> Option<File> {
+    File::open(path).ok().filter(|file| file.try_lock_shared().is_ok())
+}
+
+/// Deletes the files of ended processes whose leases have all expired.
+fn sweep(alive: &Path) {
+    let is_ours = |name: &str| u64::from_str_radix(name, 16).is_ok_and(|id| file_name(id) == name);
+    let now = SystemTime::now();
+    for entry in fs::read_dir(alive).into_iter().flatten().flatten() {
+        let is_unneeded = |metadata: fs::Metadata| {
+            metadata.is_file() && metadata.len() == 0 && metadata.modified().is_ok_and(|until| until <= now)
+        };
+        if entry.file_name().to_str().is_some_and(is_ours)
+            && entry.metadata().is_ok_and(is_unneeded)
+            && open_if_unlocked(&entry.path()).is_some()
+        {
+            let _ = fs::remove_file(entry.path());
+        }
+    }
+}
+
+/// Duplicates the descriptors that show that this process is alive. Its leases in `file://` stores are not taken over
+/// while any process has one of them open. They must never be unlocked.
+///
+/// `distlock run` passes them to its command.
+///
+/// # Errors
+/// Fails if a descriptor cannot be duplicated.
+pub fn share_presence() -> io::Result<Vec<File>> {
+    let all: Vec<_> = ALL.lock().iter().filter_map(Weak::upgrade).collect();
+    let share = |presence: &Arc<Presence>| {
+        let mut inner = presence.0.lock();
+        inner.is_final = true;
+        inner.file.as_ref().map(|own| own.file.try_clone())
+    };
+    all.iter().filter_map(share).collect()
+}
