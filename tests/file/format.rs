@@ -57,10 +57,53 @@ pub(super) fn install(directory: &TempDir, name: &str, contents: &[u8]) -> PathB
 }
 
 /// Returns the body that a shard's header points to.
-fn body_of(shard: &[u8]) -> &[u8] {
+pub(super) fn body_of(shard: &[u8]) -> &[u8] {
     let number =
         |at: usize| usize::try_from(u64::from_le_bytes(shard[at..at + 8].try_into().unwrap())).unwrap();
     &shard[number(48)..][..number(56)]
+}
+
+/// Returns a shard with the header of `shard` and another body.
+pub(super) fn with_body(shard: &[u8], body: &[u8]) -> Vec<u8> {
+    let position = [72, body.len() as u64, checksum(body)].map(u64::to_le_bytes).concat();
+    let fields = [&shard[24..48], &position].concat();
+    [&shard[..16], &checksum(&fields).to_le_bytes(), &fields, body].concat()
+}
+
+fn checksum(bytes: &[u8]) -> u64 {
+    let padded = [bytes, &[0; 8][bytes.len() % 8..]].concat();
+    padded.as_chunks().0.iter().fold(!(bytes.len() as u64), |sum, &number| {
+        (sum ^ u64::from_le_bytes(number)).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29)
+    })
+}
+
+/// The mark is built here from the description in `DESIGN.md`, and follows the state that earlier versions read.
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_mark_is_read_and_written_with_the_same_bytes() {
+    use std::os::unix::fs::MetadataExt;
+
+    let directory = TempDir::new();
+    let presence = fs::File::open(install(&directory, "alive/00000000000000ab", b"")).unwrap();
+    presence.lock().unwrap();
+    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
+    let (boot_high, boot_low) = uuid::Uuid::parse_str(boot.trim()).unwrap().as_u64_pair();
+    let numbers =
+        [boot_high, boot_low, 0xab, presence.metadata().unwrap().ino()].map(u64::to_le_bytes).concat();
+    let mark = [&36_u64.to_le_bytes()[..], b"019b76da-a800-8000-8000-000000000002", &numbers].concat();
+    let mut body = [body_of(&bytes(SHARD)), &mark].concat();
+    let state_length = (body.len() - 30) as u64;
+    body[22..30].copy_from_slice(&state_length.to_le_bytes());
+    let path = install(&directory, SHARD_OF_K, &with_body(&bytes(SHARD), &body));
+
+    let (store, owner) = (open(&directory), OwnerToken::random());
+    store.acquire_or_enqueue(&key("k"), &owner, LONG, false, Enqueue::new(Instant::now())).await.unwrap();
+    assert!(store.release(&key("k"), &owner).await.unwrap());
+    assert_eq!(body_of(&fs::read(&path).unwrap()), body);
+
+    presence.unlock().unwrap();
+    let holders = store.inspect_all(&key("k")).await.unwrap();
+    assert!(matches!(&holders[..], [readers] if readers.kind == HolderKind::Shared), "{holders:?}");
 }
 
 #[tokio::test]

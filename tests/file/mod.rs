@@ -18,6 +18,7 @@ mod reboots;
 mod soak;
 #[cfg(target_os = "linux")]
 mod system_calls;
+mod takeover;
 mod waiters;
 
 /// The limit for anything that should happen promptly.

@@ -4,14 +4,14 @@ use std::{
     fs::{self, File},
     os::unix::fs::symlink,
     path::Path,
-    time::{SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use test_support::TempDir;
+use test_support::{TempDir, eventually};
 
 use super::{
-    LONG, SHARD_OF_K, connect,
-    format::{SHARD, YEAR_2100, bytes, install},
+    LONG, SHARD_OF_K, TIMEOUT, connect,
+    format::{EMPTY_SHARD, SHARD, YEAR_2100, bytes, install, with_body},
 };
 
 fn set_modified(path: &Path, time: SystemTime) {
@@ -27,23 +27,66 @@ async fn next_token(directory: &TempDir) -> u64 {
 }
 
 #[tokio::test]
-async fn a_stale_or_torn_shard_of_an_earlier_boot_blocks_nothing_and_keeps_its_counter() {
-    let stale = bytes(SHARD);
+async fn a_torn_shard_of_an_earlier_boot_blocks_nothing_and_keeps_its_counter() {
     // The second time is that of a machine that has booted with its clock behind.
-    for modified in [UNIX_EPOCH, SystemTime::now() + LONG * 100] {
-        for contents in [&stale[..], &stale[..100]] {
-            let directory = TempDir::new();
+    for modified in [UNIX_EPOCH, SystemTime::now() + LONG] {
+        let directory = TempDir::new();
+        set_modified(&install(&directory, SHARD_OF_K, &bytes(SHARD)[..100]), modified);
+        assert_eq!(next_token(&directory).await, YEAR_2100 + 1);
+
+        // A new shard can lose its header too, and a process that cannot read the boot ID writes zeros.
+        for contents in
+            [&[0; 72][..], &bytes(EMPTY_SHARD)[..50], &with_body(&bytes(EMPTY_SHARD), b"torn")[..73]]
+        {
             set_modified(&install(&directory, SHARD_OF_K, contents), modified);
-            assert_eq!(next_token(&directory).await, YEAR_2100 + 1);
+            next_token(&directory).await;
         }
     }
+}
+
+/// A container with its own boot ID and its own uptime sees a live shard like this.
+#[tokio::test]
+async fn an_intact_shard_of_an_earlier_boot_keeps_its_leases() {
+    for modified in [UNIX_EPOCH, SystemTime::now() + LONG] {
+        let directory = TempDir::new();
+        set_modified(&install(&directory, SHARD_OF_K, &bytes(SHARD)), modified);
+        assert!(connect(&directory).await.lock("k").try_acquire().await.unwrap().is_none());
+    }
+}
+
+/// Installs a shard whose leases had `remaining` left when it was written, in the year 2100.
+fn install_ahead_of_the_clock(directory: &TempDir, remaining: Duration) {
+    let expiry = UNIX_EPOCH + Duration::from_micros(YEAR_2100);
+    set_modified(&install(directory, SHARD_OF_K, &bytes(SHARD)), expiry - remaining);
+}
+
+#[tokio::test]
+async fn with_the_clock_behind_a_lease_lasts_for_the_time_that_it_had_left() {
+    let directory = TempDir::new();
+    install_ahead_of_the_clock(&directory, LONG);
+    for _ in 0..2 {
+        let locks = connect(&directory).await;
+        let remaining = locks.inspect("k").await.unwrap().unwrap().remaining.unwrap();
+        assert!((LONG / 2..=LONG).contains(&remaining), "{remaining:?}");
+        assert!(locks.lock("k").try_acquire().await.unwrap().is_none());
+    }
+}
+
+#[tokio::test]
+async fn with_the_clock_behind_a_lease_expires_for_an_observer_and_for_short_lived_processes() {
+    let directory = TempDir::new();
+    install_ahead_of_the_clock(&directory, Duration::from_millis(200));
+    let observer = connect(&directory).await;
+    eventually(TIMEOUT, async || observer.inspect("k").await.unwrap().is_none()).await;
+    eventually(TIMEOUT, async || connect(&directory).await.lock("k").try_acquire().await.unwrap().is_some())
+        .await;
 }
 
 #[tokio::test]
 async fn fencing_tokens_keep_rising_after_a_power_failure_has_destroyed_the_counter() {
     // The counter is far ahead of the clock, so the clock cannot replace it.
     let directory = TempDir::new();
-    set_modified(&install(&directory, SHARD_OF_K, &bytes(SHARD)), UNIX_EPOCH);
+    set_modified(&install(&directory, SHARD_OF_K, &bytes(SHARD)[..100]), UNIX_EPOCH);
     let mut last = next_token(&directory).await;
     for contents in [&[0; 500][..], &[], b"garbage"] {
         set_modified(&install(&directory, SHARD_OF_K, contents), UNIX_EPOCH);

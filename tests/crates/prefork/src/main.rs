@@ -39,8 +39,8 @@ fn runtime() -> Runtime {
     Builder::new_current_thread().enable_all().build().expect("a runtime")
 }
 
-/// Whether a lock is still held after a child has dropped its copy of the guard, and has shut its copy of the
-/// manager down.
+/// Whether a lock is still held after a child has dropped its copy of the guard, and has shut down and dropped its
+/// copy of the manager.
 fn outlasts_a_child(url: &str) -> bool {
     let mine = runtime();
     let (locks, guard, dropped) = mine.block_on(async {
@@ -56,11 +56,22 @@ fn outlasts_a_child(url: &str) -> bool {
                 drop(dropped);
                 locks.shutdown().await;
             });
+            drop((guard, locks));
             std::process::exit(0);
         }
         child => {
-            let renewed = async { guard.renew().await.is_ok() && dropped.renew().await.is_ok() };
-            has_succeeded(child) && mine.block_on(renewed)
+            let has_child_succeeded = has_succeeded(child);
+            let is_held = async {
+                // On the file store, another manager would take the key over if the parent looked dead.
+                let other = LockManager::connect(url).await.expect("a server");
+                other.lock("parent").try_acquire().await.expect("a response").is_none()
+                    && guard.renew().await.is_ok()
+                    && dropped.renew().await.is_ok()
+            };
+            let is_held = mine.block_on(is_held) && has_child_succeeded;
+            // This process ends as if it had crashed.
+            std::mem::forget(guard);
+            is_held
         }
     }
 }
@@ -69,7 +80,8 @@ fn outlasts_a_child(url: &str) -> bool {
 fn is_granted(url: &str) -> bool {
     runtime().block_on(async {
         let locks = LockManager::connect(url).await.expect("a server");
-        let guard = locks.lock("k").try_acquire().await.expect("an answer");
+        // Without renewal, the lease also outlasts this worker on the file store.
+        let guard = locks.lock("k").renew(false).try_acquire().await.expect("an answer");
         let holder = locks.inspect("k").await.expect("an answer").expect("a worker holds the key");
         let own_label = format!(":{}", std::process::id());
         tokio::time::sleep(Duration::from_millis(500)).await;
