@@ -2,10 +2,11 @@
 //! time, by a label of their own. Then prints whether a lock of the parent outlasts a child.
 //!
 //! With a second argument, `drop` or `drain`, it prints whether children exit after doing that to what they inherit.
+//! With `store`, it prints whether the file that shows its life outlasts a child that drops the `file://` store.
 
 use std::time::Duration;
 
-use distlock::{LockManager, OwnerToken};
+use distlock::{Key, LockManager, OwnerToken, Store, store::FileStore};
 use tokio::runtime::{Builder, Runtime};
 
 mod inherited;
@@ -14,6 +15,10 @@ const WORKERS: usize = 3;
 
 fn main() {
     let url = std::env::args().nth(1).expect("the URL of a store");
+    if std::env::args().nth(2).is_some_and(|mode| mode == "store") {
+        println!("the parent's file is still locked: {}", presence_outlasts_a_child(&url));
+        return;
+    }
     if let Some(ending) = std::env::args().nth(2) {
         println!("all children exited: {}", inherited::children_exit(&url, ending == "drain"));
         return;
@@ -60,7 +65,6 @@ fn outlasts_a_child(url: &str) -> bool {
             std::process::exit(0);
         }
         child => {
-            let has_child_succeeded = has_succeeded(child);
             let is_held = async {
                 // On the file store, another manager would take the key over if the parent looked dead.
                 let other = LockManager::connect(url).await.expect("a server");
@@ -68,10 +72,37 @@ fn outlasts_a_child(url: &str) -> bool {
                     && guard.renew().await.is_ok()
                     && dropped.renew().await.is_ok()
             };
-            let is_held = mine.block_on(is_held) && has_child_succeeded;
-            // This process ends as if it had crashed.
-            std::mem::forget(guard);
-            is_held
+            has_succeeded(child) && mine.block_on(is_held)
+        }
+    }
+}
+
+/// Uses a bare store, because the parent's runtime would keep a manager's store from being dropped in the child.
+fn presence_outlasts_a_child(url: &str) -> bool {
+    let store = FileStore::open(url).expect("a directory");
+    let acquire = store.acquire(
+        &Key::new("lock", "k").expect("a key"),
+        &OwnerToken::random(),
+        Duration::from_secs(60),
+        false,
+    );
+    runtime().block_on(acquire).expect("a response");
+    // SAFETY: the child only drops the store, which is meant to be safe after a fork, and exits.
+    match unsafe { libc::fork() } {
+        0 => {
+            drop(store);
+            std::process::exit(0);
+        }
+        child => {
+            let directory = url.trim_start_matches("file://").split('?').next().unwrap_or_default();
+            let is_locked = |file: std::fs::DirEntry| {
+                std::fs::File::open(file.path()).is_ok_and(|file| file.try_lock_shared().is_err())
+            };
+            has_succeeded(child)
+                && std::fs::read_dir(format!("{directory}/alive"))
+                    .expect("a directory")
+                    .flatten()
+                    .any(is_locked)
         }
     }
 }

@@ -51,12 +51,7 @@ fn on_the_file_store_a_child_that_drains_and_drops_what_it_inherited_does_not_ha
     prints_on_files(&["drain"], "all children exited: true");
 }
 
-/// The parent exits without a release, so its key is only free if the child has left the proof of that alone.
-#[tokio::test]
-async fn on_the_file_store_a_child_does_not_delete_the_file_that_shows_its_parents_death() {
-    let directory = TempDir::new();
-    let url = format!("{}?response_timeout=20s&ttl=10m", directory.lock_url());
-    prints_on(&url, &[], "the parent's lock outlasted its child: true");
-    let locks = distlock::LockManager::connect(url).await.unwrap();
-    assert!(locks.inspect("parent").await.unwrap().is_none());
+#[test]
+fn a_child_that_drops_a_file_store_neither_unlocks_nor_deletes_its_parents_file() {
+    prints_on_files(&["store"], "the parent's file is still locked: true");
 }
