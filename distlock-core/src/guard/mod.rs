@@ -27,6 +27,7 @@ use crate::{
     types::{
         clock::Moment,
         error::{LockError, LostReason, StoreError},
+        holder::HolderId,
         options::misuse,
         token::FencingToken,
     },
@@ -335,6 +336,12 @@ impl LockGuard {
     pub fn first_key_to_expire(&self) -> &str {
         let now = Moment::now();
         self.leases().min_by_key(|lease| lease.remaining(now)).map_or(self.key(), |lease| lease.key.name())
+    }
+
+    /// Returns the holder ID of each key's lease. The CLI uses this to recognise an enclosing run.
+    #[doc(hidden)]
+    pub fn holder_ids(&self) -> impl Iterator<Item = HolderId> {
+        self.leases().map(|lease| HolderId::from(&lease.owner))
     }
 
     /// Waits until the lease is lost, and returns the reason.

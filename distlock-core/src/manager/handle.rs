@@ -27,8 +27,10 @@ use crate::{
     types::{
         clock::Moment,
         error::{LockError, StoreError},
+        holder::Holder,
         key::Key,
         limits::GrantDelay,
+        token::Label,
     },
 };
 
@@ -294,6 +296,13 @@ impl LockManager {
         let is_pasted = |char| is_invisible(char) || is_quote(char);
         let namespace = self.namespace();
         (namespace.starts_with(is_pasted) || namespace.ends_with(is_pasted)).then_some(namespace)
+    }
+
+    /// Returns `true` if the holder has this manager's label. The CLI uses this to skip the keys that it already holds.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_own_label(&self, holder: &Holder) -> bool {
+        holder.label.as_deref() == Some(self.inner.state.label.unwrap_or_else(Label::of_process).as_str())
     }
 
     pub(super) fn namespace(&self) -> &str {
