@@ -266,7 +266,7 @@ pub(crate) struct RunOptions {
     /// How long the lease lasts without renewal, for example 30s [default: the URL's ttl, or 30s]
     ///
     /// The lease is renewed every third of the TTL. If `distlock` is killed or the host fails, the key stays
-    /// locked until the TTL expires.
+    /// locked until the TTL expires. On `file://`, it is free as soon as `distlock` and the command are gone.
     #[arg(long, value_parser = duration_arg, value_name = "DURATION")]
     pub(crate) ttl: Option<DurationArg>,
     /// How long to wait for the lock: a duration, or `forever` [default: do not wait]
@@ -283,9 +283,9 @@ pub(crate) struct RunOptions {
     pub(crate) fenced: bool,
     /// Use a semaphore: allow this many concurrent commands, 1 to 10000; each gets its permit number,
     /// starting at 0, in `DISTLOCK_PERMIT`
-    #[arg(long, default_value_t = 1, hide_default_value = true, value_name = "NUMBER")]
+    #[arg(long, value_name = "NUMBER")]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=10_000), conflicts_with_all = ["fenced", "once"])]
-    pub(crate) permits: u16,
+    pub(crate) permits: Option<u16>,
     /// Keep the key locked for at least this long, even if the command exits earlier; useful for jobs that
     /// start on several hosts at about the same time
     #[arg(long, value_parser = duration_arg, value_name = "DURATION")]
@@ -294,7 +294,8 @@ pub(crate) struct RunOptions {
     ///
     /// Add `--wait`, so that another host takes over if the first one fails or crashes. A command that was
     /// interrupted by INT, QUIT, TERM or a terminal hangup does not count as completed, even if it exits with
-    /// status 0. Any other HUP counts as a reload, and not as an interruption.
+    /// status 0. Any other HUP counts as a reload, and not as an interruption. On `file://`, distlock syncs all file
+    /// systems before it records the completion.
     #[arg(long, value_parser = duration_arg, value_name = "DURATION", conflicts_with = "at_least")]
     pub(crate) once: Option<DurationArg>,
     /// Terminate the command if it is still running after this long, and exit with status 74 [default: no
@@ -315,12 +316,14 @@ pub(crate) struct RunOptions {
     #[arg(long)]
     pub(crate) signal_command_only: bool,
     /// The exit status if the key is held by someone else, or the job was already completed
+    ///
+    /// With 0, distlock prints nothing in these cases, and no warning about a lock directory.
     #[arg(short = 'E', long, default_value_t = BUSY, value_name = "STATUS")]
     pub(crate) conflict_exit_code: u8,
     /// The exit status if the job was already completed [default: the status of -E]
     ///
     /// With 0, a scheduler sees success if another host has completed the job, and a failure if that host
-    /// still holds the key.
+    /// still holds the key. Like `-E 0`, it turns off the warning about a lock directory.
     #[arg(long, value_name = "STATUS", requires = "once")]
     pub(crate) done_exit_code: Option<u8>,
     /// The command and its arguments
@@ -328,9 +331,31 @@ pub(crate) struct RunOptions {
     pub(crate) command: Vec<OsString>,
 }
 
+#[cfg(unix)]
+impl RunOptions {
+    /// Returns `<KEY>` and the keys of `--and`.
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &str> {
+        [&self.key].into_iter().chain(&self.and).map(String::as_str)
+    }
+
+    pub(crate) fn permit_count(&self) -> usize {
+        self.permits.map_or(1, usize::from)
+    }
+
+    pub(crate) fn waits(&self) -> bool {
+        self.wait.is_some_and(|wait| wait != Wait::UpTo(Duration::ZERO))
+    }
+
+    /// Returns `true` if a skipped run prints nothing. That is how cron runs a job, and cron emails any output.
+    pub(crate) fn is_quiet(&self) -> bool {
+        self.conflict_exit_code == 0 || self.done_exit_code == Some(0)
+    }
+}
+
 const RUN_HELP: &str = "\
-Your command inherits standard input, output and error. Its environment has DISTLOCK_KEY, and DISTLOCK_FENCE \
-with --fenced. It runs in a separate process group.
+Your command inherits standard input, output and error. Its environment has DISTLOCK_KEY, DISTLOCK_FENCE \
+with --fenced, DISTLOCK_PERMIT with --permits, and DISTLOCK_HOLDER_IDS, by which a nested run recognises this one. It \
+runs in a separate process group, and can use the terminal.
 
 If the lock is lost, or the lease is about to expire because it cannot be renewed, distlock sends SIGTERM to your \
 command and all of its descendants. SIGKILL follows after the grace period, and before the lease expires.
@@ -352,7 +377,11 @@ highest it has seen.
 
 If distlock is killed (kill -9), a helper process kills the process group immediately, and the key stays locked \
 until its TTL expires. On Linux, the kernel kills your command even if the helper is killed too. Processes that \
-have left the process group are not killed in this case.
+have left the process group are not killed in this case. On file://, the key is free earlier: when the killed \
+processes are gone, and so is every other descendant that has kept the descriptor that it inherited from distlock.
+
+If SIGINT ends the wait or kills your command, distlock releases the lock and then ends by SIGINT itself, so Ctrl-C \
+also stops a script. A shell reports that as status 130.
 
 In a systemd unit, set `KillMode=mixed`. Otherwise your command receives SIGTERM twice: from systemd and from \
 distlock.
@@ -361,7 +390,7 @@ Exit status:
   the status of your command; 128 + N if signal N killed it; 126 or 127 if it cannot be executed
   64  invalid arguments or URL
   69  the server is unreachable, rejected the request, or is not supported
-  74  the lock was lost or --max-hold elapsed, and your command was terminated
+  74  your command was terminated: the lock was lost, --max-hold elapsed, or it could not get the terminal
   75  the key is held by someone else (see -E), or the job was already completed (--done-exit-code)";
 
 /// A duration argument. The original string is kept for error messages.

@@ -42,7 +42,7 @@ use server::Servers;
 
 fn main() -> ExitCode {
     #[cfg(unix)]
-    if let Some(status) = run::exec::run_hidden_subcommand() {
+    if let Some(status) = run::run_hidden_subcommand() {
         return status;
     }
     let cli = match Cli::read() {

@@ -75,6 +75,19 @@ impl Servers {
         }
     }
 
+    /// Makes the library check the store and log its findings, which a manager from [`build`](Self::build) does not
+    /// do for a directory. Errors are ignored, because they do not show that the locks are unsafe.
+    #[cfg(unix)]
+    pub(crate) async fn log_findings(&self) {
+        let _ = self.builder().observer().connect().await;
+    }
+
+    /// Returns `true` if the URL is a `file:` URL.
+    #[cfg(unix)]
+    pub(crate) fn is_directory(&self) -> bool {
+        self.url.split(':').next().unwrap_or_default().trim().eq_ignore_ascii_case("file")
+    }
+
     /// Prints a warning if the URL is `memory://`.
     pub(crate) fn warn_if_in_memory(&self) {
         let scheme = self.url.split("://").next().unwrap_or_default();

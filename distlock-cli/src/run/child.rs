@@ -1,18 +1,12 @@
 //! The child process, its process group and its other descendants.
 
-use std::{
-    ffi::OsString,
-    io,
-    os::unix::process::ExitStatusExt,
-    process::{ExitStatus, Stdio},
-};
+use std::{fs::File, io, os::unix::process::ExitStatusExt, process::ExitStatus};
 
-use nix::sys::signal::{SigSet, SigmaskHow};
 use rustix::{
     io::Errno,
     process::{
-        Pid, Signal, WaitId, WaitIdOptions, getpgid, getpid, kill_current_process_group, kill_process,
-        kill_process_group, test_kill_process, test_kill_process_group, waitid,
+        Pid, Signal, WaitId, WaitIdOptions, getpgid, kill_process, kill_process_group, test_kill_process,
+        test_kill_process_group, waitid,
     },
 };
 use tokio::process::{Child, Command};
@@ -20,26 +14,45 @@ use tokio::process::{Child, Command};
 use super::{
     descendants::{self, Descendants},
     exec,
+    guard::{self, Guard},
+    helper::id_of,
+    processes::Process,
     terminal::Terminal,
+    witness::Witness,
 };
-use crate::{closed_streams, failure::print_stderr};
+use crate::{args::RunOptions, closed_streams};
 
 /// The user's command, running in a separate process group.
 pub(super) struct Group {
     child: Child,
     pid: Pid,
-    /// The helper process that kills the group if this process dies. `None` if the helper failed to start.
-    guard: Option<Child>,
+    guard: Guard,
     /// `None` if this system cannot list descendants. Only the process group is signalled then.
     descendants: Option<Descendants>,
     terminal: Option<Terminal>,
+    /// `None` without a terminal.
+    witness: Option<Witness>,
 }
 
 impl Group {
     /// Spawns the command. Variables with a value are set in its environment, and those with `None` are
-    /// removed.
-    pub(super) fn start(args: &[OsString], variables: &[(&str, Option<String>)]) -> io::Result<Self> {
-        let mut command = Command::from(exec::command(args)?);
+    /// removed. The command and the guard inherit the descriptors in `presence`.
+    pub(super) fn start(
+        options: &RunOptions,
+        variables: &[(&str, Option<String>)],
+        presence: Vec<File>,
+    ) -> io::Result<Self> {
+        let _inherited: Vec<_> =
+            presence.into_iter().map(|file| guard::inheritable(&file.into())).collect::<io::Result<_>>()?;
+        closed_streams::close_on_exec();
+        let guard = Guard::start()?;
+        let pipe = guard.pipe()?;
+        // A terminal cannot be opened after a hangup, which may come as soon as the command runs.
+        let terminal = Terminal::open();
+        // In the foreground, Ctrl-C would reach the command's children too.
+        let in_foreground =
+            !options.signal_command_only && terminal.as_ref().is_some_and(Terminal::is_interactive);
+        let mut command = Command::from(exec::command(&options.command, &pipe, in_foreground)?);
         command.process_group(0);
         for (name, value) in variables {
             match value {
@@ -47,30 +60,50 @@ impl Group {
                 None => command.env_remove(name),
             };
         }
-        closed_streams::close_on_exec();
-        let mut descendants = Descendants::track();
-        // A terminal cannot be opened after a hangup, which may come as soon as the command runs.
-        let terminal = Terminal::open();
+        let descendants = Descendants::track();
         let child = command.spawn()?;
-        let pid = pid_of(&child).ok_or_else(|| io::Error::other("the command has no process ID"))?;
-        let guard = exec::guard_command(pid).and_then(|guard| {
-            // The guard gets a separate process group. It must not inherit the output streams, because a
-            // reader may be waiting for EOF on them.
-            let mut guard = Command::from(guard);
-            guard.process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
-            // The guard starts out in this process's group, where Ctrl-C would kill it.
-            with_signals_blocked(|| guard.spawn())
-        });
-        let guard = guard.inspect_err(|error| {
-            print_stderr(&format!(
-                "failed to start the helper process: {error}; if distlock is killed, the command's children will keep running"
-            ));
-        });
-        let guard = guard.ok();
-        if let (Some(descendants), Some(guard)) = (&mut descendants, guard.as_ref().and_then(pid_of)) {
-            descendants.exclude(guard);
+        let pid = id_of(&child).ok_or_else(|| io::Error::other("the command has no process ID"))?;
+        // The witness must not inherit the pipe, or the guard would never see EOF.
+        drop(pipe);
+        let mut group = Self { child, pid, guard, descendants, terminal, witness: None };
+        group.start_witness();
+        Ok(group)
+    }
+
+    fn start_witness(&mut self) {
+        self.witness = self.terminal.as_ref().and(id_of(&self.child)).and_then(|id| Witness::start(id).ok());
+        if let (Some(descendants), Some(id)) =
+            (&mut self.descendants, self.witness.as_ref().and_then(Witness::id))
+        {
+            descendants.exclude(id);
         }
-        Ok(Self { child, pid, guard, descendants, terminal })
+    }
+
+    /// Returns a SIGHUP, SIGINT or SIGQUIT that the process group has received since the last call. Call this after each
+    /// SIGCHLD, and when the command has exited.
+    pub(super) async fn witnessed(&mut self) -> Option<Signal> {
+        let is_reaped = id_of(&self.child).is_none();
+        let signal = self.witness.take_if(|witness| is_reaped || witness.has_exited())?.report().await?;
+        self.start_witness();
+        Some(signal)
+    }
+
+    /// Sends a signal to the descendants that are outside the command's process group.
+    pub(super) fn signal_others(&self, signal: Signal) {
+        for process in self.descendants.iter().flat_map(Descendants::outside_nested_runs) {
+            if getpgid(Some(process)) != Ok(self.pid) {
+                let _ = kill_process(process, signal);
+            }
+        }
+    }
+
+    /// Returns the ID of the command and of its process group.
+    pub(super) fn id(&self) -> Pid {
+        self.pid
+    }
+
+    pub(super) fn terminal(&self) -> Option<&Terminal> {
+        self.terminal.as_ref()
     }
 
     /// Waits for the command to exit.
@@ -80,13 +113,13 @@ impl Group {
 
     /// Sends a signal to the command alone, unless it has been reaped.
     pub(super) fn signal_command(&self, signal: Signal) {
-        if let Some(command) = pid_of(&self.child) {
+        if let Some(command) = id_of(&self.child) {
             let _ = kill_process(command, signal);
         }
     }
 
     /// Sends a signal to the group. Errors are ignored, because the group may already be empty.
-    fn signal(&self, signal: Signal) {
+    pub(super) fn signal(&self, signal: Signal) {
         let _ = kill_process_group(self.pid, signal);
     }
 
@@ -95,7 +128,7 @@ impl Group {
         let Some(descendants) = &self.descendants else { return self.signal(signal) };
         // A signal to the group also reaches a process that is just being forked. Once the command has been
         // reaped, however, an unrelated group may have its ID.
-        let group = pid_of(&self.child);
+        let group = id_of(&self.child);
         // The list comes first, because the signal makes parents exit, which moves their children in the tree.
         let processes =
             if signal == Signal::KILL { descendants.all() } else { descendants.outside_nested_runs() };
@@ -139,58 +172,34 @@ impl Group {
         self.terminal.as_ref().is_some_and(Terminal::has_hung_up)
     }
 
-    /// Handles a stopped command as a shell's job control would. If the command tried to use the terminal,
-    /// moves it to the foreground. If the user suspended it, suspends this process too.
-    pub(super) fn handle_stop(&self) {
-        let stopped = WaitIdOptions::STOPPED | WaitIdOptions::NOHANG;
-        let Ok(Some(status)) = waitid(WaitId::Pid(self.pid), stopped) else { return };
-        let Some(terminal) = &self.terminal else { return };
-        let signal = status.stopping_signal();
-        if signal == Some(Signal::TTIN.as_raw()) || signal == Some(Signal::TTOU.as_raw()) {
-            if terminal.give_to(self.pid) {
-                self.signal(Signal::CONT);
-            }
-        } else if terminal.take_back_from(self.pid) {
-            // The terminal has only suspended the command's process group.
-            self.signal_all(Signal::TSTP);
-            let _ = kill_current_process_group(Signal::STOP);
-        }
+    /// Returns the signal that has stopped the command, for as long as the command is stopped.
+    pub(super) fn stop_signal(&self) -> Option<i32> {
+        let stopped = WaitIdOptions::STOPPED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+        waitid(WaitId::Pid(id_of(&self.child)?), stopped).ok()??.stopping_signal()
     }
 
-    /// Reaps the children that have exited, except for the command and the guard.
+    /// Lists the descendants that are in the command's process group, if this system can.
+    pub(super) fn members(&self) -> impl Iterator<Item = Process> {
+        let descendants = self.descendants.iter().flat_map(Descendants::all);
+        descendants.filter_map(Process::read).filter(|process| process.group == Some(self.pid))
+    }
+
+    /// Reaps the children that have exited, except for the command and the helpers.
     pub(super) fn reap_orphans(&mut self) {
-        descendants::reap_orphans(&[pid_of(&self.child), self.guard.as_ref().and_then(pid_of)]);
+        let witness = self.witness.as_ref().and_then(Witness::id);
+        descendants::reap_orphans(&[id_of(&self.child), self.guard.id(), witness]);
         if let Some(descendants) = &mut self.descendants {
             descendants.prune_excluded();
         }
     }
 
-    /// Stops this process, as an unhandled SIGTSTP would.
-    pub(super) fn suspend_self() {
-        let _ = kill_process(getpid(), Signal::STOP);
-    }
-
-    /// Kills the guard and takes back the terminal. Call this after the command has exited.
-    pub(super) async fn finish(mut self) {
-        if let Some(guard) = &mut self.guard {
-            let _ = guard.kill().await;
-        }
+    /// Dismisses the guard and takes back the terminal. Call this after the command has exited.
+    pub(super) async fn finish(self) {
+        self.guard.dismiss().await;
         if let Some(terminal) = &self.terminal {
             terminal.take_back_from(self.pid);
         }
     }
-}
-
-fn pid_of(child: &Child) -> Option<Pid> {
-    Pid::from_raw(i32::try_from(child.id()?).ok()?)
-}
-
-/// Calls `start` with all signals blocked. A process that it spawns inherits the signal mask.
-fn with_signals_blocked<T>(start: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-    let before = SigSet::all().thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
-    let started = start();
-    before.thread_set_mask()?;
-    started
 }
 
 /// Converts an exit status to the code that a shell would report.

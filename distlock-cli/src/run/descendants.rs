@@ -13,6 +13,8 @@ use std::{fs, path::Path};
 
 use rustix::process::{Pid, WaitOptions, getpid, waitpid};
 
+use super::processes::is_proc_usable;
+
 /// The processes below this one that belong to the command.
 pub(super) struct Descendants {
     /// The children that do not belong to the command.
@@ -23,11 +25,8 @@ impl Descendants {
     /// Starts tracking. Call this before spawning the command. Returns `None` on other systems than Linux, and
     /// if `/proc` does not list children.
     pub(super) fn track() -> Option<Self> {
-        // A `/proc` that was mounted in another PID namespace has different IDs, which must not be signalled.
-        let own_id = getpid().as_raw_pid().to_string();
-        let is_usable = fs::read_link("/proc/self").is_ok_and(|id| id == Path::new(&own_id))
-            && Path::new("/proc/thread-self/children").exists();
-        // Children survive `exec`, so there may already be some, as in `sidecar & exec distlock run ..`.
+        let is_usable = is_proc_usable() && Path::new("/proc/thread-self/children").exists();
+        // The guard is a child. There may be more, which have survived an `exec`: `sidecar & exec distlock run ..`.
         (is_usable && become_subreaper()).then(|| Self { excluded: children_of(getpid()) })
     }
 

@@ -1,61 +1,60 @@
-//! The hidden subcommands that `distlock run` spawns.
-//!
-//! - `distlock __exec PARENT COMMAND..` executes the user's command. On Linux, it first tells the kernel to
-//!   kill the command when the parent dies.
-//! - `distlock __guard GROUP` kills the command's process group on EOF on its standard input, which means
-//!   that `distlock run` died unexpectedly.
+//! `distlock __exec PARENT PIPE FOREGROUND COMMAND..`: prepares the command's process, and executes the user's program in it.
 
 use std::{
-    env,
     ffi::OsString,
     io,
-    os::unix::process::CommandExt,
+    os::{
+        fd::{AsRawFd, OwnedFd},
+        unix::process::CommandExt,
+    },
     process::{self, ExitCode},
 };
 
 use nix::sys::signal::{SigSet, Signal::SIGPIPE};
-use rustix::process::{Pid, Signal, getpid, getppid, kill_process_group};
+use rustix::process::{Pid, getpid, getppid};
 
+use super::{guard, helper, processes::parse_id, terminal};
 use crate::{
     closed_streams,
     failure::{LOST, print_stderr},
 };
 
-/// The hidden subcommands.
-const EXEC: &str = "__exec";
-const GUARD: &str = "__guard";
+/// The hidden subcommand.
+pub(super) const SUBCOMMAND: &str = "__exec";
 
-/// Runs a hidden subcommand and returns its exit status. Returns `None` for any other command line.
-pub(crate) fn run_hidden_subcommand() -> Option<ExitCode> {
-    let mut args = env::args_os().skip(1);
-    let name = args.next()?;
-    if name != EXEC && name != GUARD {
-        return None;
-    }
-    let Some(process) = args.next().and_then(|word| word.to_str()?.parse().ok()).and_then(Pid::from_raw)
-    else {
-        print_stderr("`__exec` and `__guard` are internal to `distlock run`");
-        return Some(ExitCode::from(LOST));
-    };
-    Some(if name == EXEC { exec_command(process, args) } else { guard(process) })
-}
-
-/// Blocks until `distlock run` has died, then kills the group.
-fn guard(group: Pid) -> ExitCode {
-    // Nothing is written to the pipe, so this only waits for EOF.
-    let _ = io::copy(&mut io::stdin(), &mut io::sink());
-    let _ = kill_process_group(group, Signal::KILL);
-    ExitCode::SUCCESS
+/// Builds the process that executes the user's command. `pipe` leads to the guard.
+pub(super) fn command(
+    args: &[OsString],
+    pipe: &OwnedFd,
+    in_foreground: bool,
+) -> io::Result<process::Command> {
+    let mut command = helper::command(SUBCOMMAND)?;
+    command.args([getpid().as_raw_pid(), pipe.as_raw_fd()].map(|number| number.to_string()));
+    command.arg(in_foreground.to_string()).args(args);
+    Ok(command)
 }
 
 /// Replaces this process with the command. Only returns if that fails.
-fn exec_command(parent: Pid, mut args: impl Iterator<Item = OsString>) -> ExitCode {
-    let Some(program) = args.next() else { return ExitCode::from(LOST) };
-    kill_on_parent_death();
-    // The parent-death signal is not sent if the parent died before the signal was set.
-    if getppid() != Some(parent) {
+pub(super) fn main(mut args: impl Iterator<Item = OsString>) -> ExitCode {
+    let parent = args.next().and_then(|word| parse_id(word.to_str()?));
+    let pipe = args.next().and_then(|word| word.to_str()?.parse().ok());
+    let in_foreground = args.next().is_some_and(|word| word == "true");
+    let (Some(parent), Some(pipe), Some(program)) = (parent, pipe, args.next()) else {
+        print_stderr("`__exec` is internal to `distlock run`");
+        return ExitCode::from(LOST);
+    };
+    if !die_with(parent) {
         return ExitCode::from(LOST);
     }
+    if let Err(error) = guard::register(pipe) {
+        print_stderr(&format!(
+            "failed to reach the helper process: {error}; if distlock is killed, the command's children will keep running"
+        ));
+    }
+    if in_foreground {
+        terminal::request();
+    }
+    terminal::allow_requests(parent);
     closed_streams::close_on_exec();
     let error = process::Command::new(&program).args(args).exec();
     // `exec` has reset SIGPIPE to its default action. Block it, so that printing to a broken pipe cannot
@@ -66,32 +65,16 @@ fn exec_command(parent: Pid, mut args: impl Iterator<Item = OsString>) -> ExitCo
     ExitCode::from(if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 })
 }
 
-/// Builds the `__exec` process, which executes the user's command.
-pub(super) fn command(args: &[OsString]) -> io::Result<process::Command> {
-    let mut command = current_program()?;
-    command.arg(EXEC).arg(getpid().as_raw_pid().to_string()).args(args);
-    Ok(command)
-}
-
-/// Builds the `__guard` process for a group.
-pub(super) fn guard_command(group: Pid) -> io::Result<process::Command> {
-    let mut command = current_program()?;
-    command.arg(GUARD).arg(group.as_raw_pid().to_string());
-    Ok(command)
-}
-
-fn current_program() -> io::Result<process::Command> {
-    // `/proc/self/exe` is the running binary, even if the file on disk has been replaced.
-    let program = if cfg!(target_os = "linux") { "/proc/self/exe".into() } else { env::current_exe()? };
-    let mut command = process::Command::new(program);
-    command.arg0("distlock");
-    Ok(command)
+/// Ties this process's life to its parent's, where the system can. Returns `false` if the parent has already died.
+pub(super) fn die_with(parent: Pid) -> bool {
+    kill_on_parent_death();
+    getppid() == Some(parent)
 }
 
 /// Tells the kernel to kill this process when the thread that spawned it exits.
 #[cfg(any(target_os = "linux", target_os = "android"))]
 fn kill_on_parent_death() {
-    use rustix::process::set_parent_process_death_signal;
+    use rustix::process::{Signal, set_parent_process_death_signal};
 
     if let Err(error) = set_parent_process_death_signal(Some(Signal::KILL)) {
         print_stderr(&format!(

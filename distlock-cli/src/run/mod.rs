@@ -5,15 +5,17 @@
 //! - [`supervisor`] watches the command and terminates it, at the times that [`lease`] calculates.
 //! - [`child`] manages the child process, and [`descendants`] finds the processes that it starts.
 //! - [`signals`] receives the signals to forward.
-//! - [`eviction`] warns about a server that may evict locks.
-//! - [`terminal`] controls which process group is in the foreground.
-//! - [`exec`] has the hidden subcommands that kill the command if this process dies.
+//! - [`job_control`] handles a stopped command, and [`terminal`] controls which process group is in the foreground.
+//! - [`waiting`] reports for whom a run waits, and [`warnings`] reports an unsafe store.
+//! - [`exec`] starts the user's program, [`guard`] kills it if this process dies, [`witness`] reports Ctrl-C, and
+//!   [`sync`] writes the output to disk. Each of them is a hidden subcommand, which [`helper`] spawns.
+//! - [`processes`] reads the state of a process.
 
-use std::time::Duration;
+use std::{env, os::unix::process::ExitStatusExt, process::ExitCode, time::Duration};
 
 use distlock_core::{LockError, LockGuard, LockManager, LockRequest, LostReason};
-use rustix::process::Signal;
-use tokio::time::timeout;
+use rustix::process::{Signal, kill_current_process_group};
+use tokio::time::{Instant, timeout};
 
 use crate::{
     args::{DurationArg, RunOptions, Wait},
@@ -24,12 +26,19 @@ use crate::{
 
 mod child;
 mod descendants;
-mod eviction;
-pub(crate) mod exec;
+mod exec;
+mod guard;
+mod helper;
+mod job_control;
 mod lease;
+mod processes;
 mod signals;
 mod supervisor;
+mod sync;
 mod terminal;
+mod waiting;
+mod warnings;
+mod witness;
 
 use child::Group;
 use signals::{SignalEvent, Signals};
@@ -38,7 +47,20 @@ use supervisor::{Ending, Stop, supervise};
 /// How long to wait for the server, or for a killed command, before exiting anyway.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Acquires the lock, runs the command, and releases the lock.
+/// Runs a hidden subcommand and returns its exit status. Returns `None` for any other command line.
+pub(crate) fn run_hidden_subcommand() -> Option<ExitCode> {
+    let mut args = env::args_os().skip(1);
+    match args.next()?.to_str()? {
+        exec::SUBCOMMAND => Some(exec::main(args)),
+        guard::SUBCOMMAND => Some(guard::main()),
+        sync::SUBCOMMAND => Some(sync::main()),
+        terminal::PROBE => Some(terminal::probe()),
+        witness::SUBCOMMAND => Some(witness::main(args)),
+        _ => None,
+    }
+}
+
+/// Acquires the lock, runs the command, and releases the lock. If SIGINT has ended the run, it then ends this process.
 pub(crate) async fn run(servers: &Servers, options: &RunOptions) -> Result<u8, Failure> {
     let mut signals = Signals::register()
         .map_err(|error| Failure::io(format!("failed to install signal handlers: {error}")))?;
@@ -46,42 +68,108 @@ pub(crate) async fn run(servers: &Servers, options: &RunOptions) -> Result<u8, F
     let manager = servers.build()?;
     servers.warn_if_in_memory();
     warn_about_namespace(&manager);
-    eviction::print_warnings();
-    let done_exit_code = options.done_exit_code.unwrap_or(options.conflict_exit_code);
-    let exit = match acquire_or_signal(acquire(&manager, options), &mut signals).await {
-        Ok(guard) => {
-            let finished = run_locked(&guard, options, &mut signals).await;
-            match (&options.once, &finished) {
-                (None, _) => release(guard).await,
-                (Some(_), Ok(Finished { status: 0, is_interrupted: false })) => {
-                    record_completion(&manager, guard).await;
-                }
-                (Some(_), finished) => {
-                    if matches!(finished, Ok(Finished { status: 0, .. })) {
-                        print_stderr(
-                            "the command was interrupted by a signal, so it is not recorded as completed",
-                        );
-                    }
-                    // `release` would record the job as completed.
-                    guard.finish().await;
-                }
+    warnings::print_warnings();
+    let acquired = tokio::select! {
+        acquired = acquire(servers, &manager, options) => acquired.map_err(NotStarted::Lock),
+        signal = terminating_signal(&mut signals) => Err(NotStarted::Signal(signal)),
+    };
+    let exit = match acquired {
+        Ok(Acquired { guard, holder_ids }) => {
+            let hold_until = options.max_hold.and_then(|limit| Instant::now().checked_add(limit));
+            let finished = run_locked(&guard, holder_ids, options, hold_until, &mut signals).await;
+            if options.once.is_none() {
+                release(guard).await;
+            } else if let Ok(finished) = &finished
+                && is_completed(finished, servers, hold_until, &mut signals).await
+            {
+                record_completion(&manager, guard).await;
+            } else {
+                // `release` would record the job as completed.
+                guard.finish().await;
             }
-            finished.map(|finished| finished.status)
+            finished.map(|finished| finished.exit)
         }
-        Err(NotStarted::Signal(signal)) => Ok(128 + signal),
-        Err(NotStarted::Lock(mut error @ LockError::Busy { .. })) => {
-            identify_open_transactions(&manager, &mut error).await;
-            skipped(error, options.conflict_exit_code)
-        }
-        Err(NotStarted::Lock(error @ LockError::AlreadyDone { .. })) => skipped(error, done_exit_code),
-        Err(NotStarted::Lock(error @ LockError::InvalidDuration { .. })) => {
-            Err(invalid_duration(error, options))
-        }
-        Err(NotStarted::Lock(error)) => Err(error.into()),
+        Err(NotStarted::Signal(signal)) => Ok(Exit {
+            status: 128 + u8::try_from(signal.as_raw()).unwrap_or_default(),
+            is_by_interrupt: signal == Signal::INT,
+            missed: None,
+        }),
+        Err(NotStarted::Lock(error)) => not_acquired(error, &manager, options).await.map(|status| Exit {
+            status,
+            is_by_interrupt: false,
+            missed: None,
+        }),
     };
     // Lets a cancelled waiter leave the wait queue.
     let _ = timeout(EXIT_TIMEOUT, manager.shutdown()).await;
-    exit
+    drop(manager);
+    let Exit { status, is_by_interrupt, missed } = exit?;
+    if let Some(signal) = missed {
+        // A script only stops if its shell has received the signal too.
+        let _ = kill_current_process_group(signal);
+    }
+    if is_by_interrupt {
+        signals::die_of_interrupt();
+    }
+    Ok(status)
+}
+
+/// How this process ends.
+struct Exit {
+    status: u8,
+    /// Whether SIGINT has ended the wait or killed the command.
+    is_by_interrupt: bool,
+    /// See [`Ending::missed`].
+    missed: Option<Signal>,
+}
+
+/// Decides whether a `--once` job gets a completion record. If a successful job does not, prints the reason.
+async fn is_completed(
+    finished: &Finished,
+    servers: &Servers,
+    hold_until: Option<Instant>,
+    signals: &mut Signals,
+) -> bool {
+    if finished.exit.status != 0 {
+        return false;
+    }
+    let completed = if finished.is_interrupted {
+        Err("the command was interrupted by a signal".to_owned())
+    } else if servers.is_directory() {
+        sync::sync_output(signals, hold_until).await
+    } else {
+        Ok(())
+    };
+    completed
+        .inspect_err(|reason| print_stderr(&format!("{reason}, so it is not recorded as completed")))
+        .is_ok()
+}
+
+/// Converts a failed acquire to an exit status or a failure.
+async fn not_acquired(
+    mut error: LockError,
+    manager: &LockManager,
+    options: &RunOptions,
+) -> Result<u8, Failure> {
+    identify_open_transactions(manager, &mut error).await;
+    match &error {
+        LockError::Busy { key, .. } => {
+            // A run that has waited has already printed the explanation.
+            let explanation =
+                if options.waits() { None } else { waiting::explain_busy(manager, key, options).await };
+            skipped(error, options.conflict_exit_code).map_err(|failure| match explanation {
+                Some(explanation) => {
+                    Failure::new(failure.status, format!("{}; {explanation}", failure.message))
+                }
+                None => failure,
+            })
+        }
+        LockError::AlreadyDone { .. } => {
+            skipped(error, options.done_exit_code.unwrap_or(options.conflict_exit_code))
+        }
+        LockError::InvalidDuration { .. } => Err(invalid_duration(error, options)),
+        _ => Err(error.into()),
+    }
 }
 
 /// Looks up the open transactions that keep a busy key, because the reply to an acquire does not identify them.
@@ -104,18 +192,7 @@ fn skipped(error: LockError, status: u8) -> Result<u8, Failure> {
 /// Why the command was not started.
 enum NotStarted {
     Lock(LockError),
-    Signal(u8),
-}
-
-/// Acquires the lock, unless a terminating signal arrives first.
-async fn acquire_or_signal(
-    acquire: impl Future<Output = Result<LockGuard, LockError>>,
-    signals: &mut Signals,
-) -> Result<LockGuard, NotStarted> {
-    tokio::select! {
-        guard = acquire => guard.map_err(NotStarted::Lock),
-        signal = terminating_signal(signals) => Err(NotStarted::Signal(signal)),
-    }
+    Signal(Signal),
 }
 
 /// Releases the lock. Errors are only printed, so that they do not replace the command's exit status.
@@ -139,17 +216,36 @@ async fn record_completion(manager: &LockManager, guard: LockGuard) {
     }
 }
 
-async fn acquire(manager: &LockManager, options: &RunOptions) -> Result<LockGuard, LockError> {
-    let guard = request(manager, options).acquire().await?;
+/// A held lock.
+struct Acquired {
+    guard: LockGuard,
+    /// The value of [`waiting::HOLDERS`] for the command.
+    holder_ids: String,
+}
+
+async fn acquire(
+    servers: &Servers,
+    manager: &LockManager,
+    options: &RunOptions,
+) -> Result<Acquired, LockError> {
+    let guard = tokio::select! {
+        biased;
+        guard = request(manager, options).acquire() => guard?,
+        never = waiting::announce(manager, options) => match never {},
+    };
+    if servers.is_directory() && !options.is_quiet() {
+        servers.log_findings().await;
+    }
+    let holder_ids = waiting::holder_ids(manager, &guard, options).await;
     // A handed-over lease may have only half of its TTL left. Renew it, because the kill deadline is derived
     // from the remaining time.
     guard.renew().await?;
-    Ok(guard)
+    Ok(Acquired { guard, holder_ids })
 }
 
 fn request(manager: &LockManager, options: &RunOptions) -> LockRequest {
     let mut request = if options.and.is_empty() {
-        manager.lock(&options.key).permits(options.permits.into())
+        manager.lock(&options.key).permits(options.permit_count())
     } else {
         manager.lock_all([&options.key].into_iter().chain(&options.and))
     };
@@ -186,12 +282,12 @@ fn invalid_duration(error: LockError, options: &RunOptions) -> Failure {
     failure
 }
 
-/// Waits for a terminating signal before the command has started, and returns the signal number.
-async fn terminating_signal(signals: &mut Signals) -> u8 {
+/// Waits for a terminating signal before the command has started.
+async fn terminating_signal(signals: &mut Signals) -> Signal {
     loop {
         match signals.next().await {
-            SignalEvent::Forward(Signal::TSTP) => Group::suspend_self(),
-            SignalEvent::Forward(signal) => return u8::try_from(signal.as_raw()).unwrap_or_default(),
+            SignalEvent::Forward(Signal::TSTP) => terminal::suspend(),
+            SignalEvent::Forward(signal) => return signal,
             SignalEvent::Child => descendants::reap_orphans(&[]),
             SignalEvent::Continued => {}
         }
@@ -200,7 +296,7 @@ async fn terminating_signal(signals: &mut Signals) -> u8 {
 
 /// A command that kept its lock until it exited.
 struct Finished {
-    status: u8,
+    exit: Exit,
     /// Whether the command was told to stop. A shell script with a trap may then exit with 0 halfway through.
     is_interrupted: bool,
 }
@@ -208,26 +304,40 @@ struct Finished {
 /// Runs the command under the lock.
 async fn run_locked(
     guard: &LockGuard,
+    holder_ids: String,
     options: &RunOptions,
+    hold_until: Option<Instant>,
     signals: &mut Signals,
 ) -> Result<Finished, Failure> {
     let fence = guard.fencing_token_of(&options.key).map(|fence| fence.value().to_string());
-    let permit = (options.permits > 1).then(|| guard.permit().to_string());
-    let variables =
-        [("DISTLOCK_KEY", Some(options.key.clone())), ("DISTLOCK_FENCE", fence), ("DISTLOCK_PERMIT", permit)];
-    let mut group = Group::start(&options.command, &variables)
+    let variables = [
+        ("DISTLOCK_KEY", Some(options.key.clone())),
+        ("DISTLOCK_FENCE", fence),
+        ("DISTLOCK_PERMIT", options.permits.map(|_| guard.permit().to_string())),
+        (waiting::HOLDERS, Some(holder_ids)),
+    ];
+    let mut group = distlock_core::__private::share_presence()
+        .and_then(|presence| Group::start(options, &variables, presence))
         .map_err(|error| Failure::io(format!("failed to start the command: {error}")))?;
-    let Ending { exit, stop, survivor } = supervise(guard, &mut group, options, signals).await;
+    let Ending { exit, stop, survivor, missed } =
+        supervise(guard, &mut group, options, hold_until, signals).await;
     group.finish().await;
     let cause = match stop {
         Some(Stop::Lost { key }) => lost_message(guard, &key).await,
         Some(Stop::MaxHold) => {
             format!("lock on `{}` reached its --max-hold limit", options.key.escape_debug())
         }
+        Some(Stop::Stranded) => {
+            "the command needs the terminal, but runs in the background, and no shell can move it \
+                                 to the foreground; redirect its input, or run it in the foreground"
+                .to_owned()
+        }
         None | Some(Stop::Interrupted | Stop::Signalled) => {
             let exit = exit.ok_or_else(|| Failure::io("failed to get the command's exit status"))?;
             let is_interrupted = matches!(stop, Some(Stop::Interrupted));
-            return Ok(Finished { status: child::status(exit), is_interrupted });
+            let is_by_interrupt = exit.signal() == Some(Signal::INT.as_raw());
+            let exit = Exit { status: child::status(exit), is_by_interrupt, missed };
+            return Ok(Finished { exit, is_interrupted });
         }
     };
     let status = exit.map(|exit| format!(" ({exit})")).unwrap_or_default();

@@ -6,8 +6,10 @@ use std::{
 };
 
 use futures_util::FutureExt;
-use rustix::process::Signal;
+use rustix::process::{Signal, getpid};
 use tokio::signal::unix::{Signal as Stream, SignalKind, signal};
+
+use super::processes::bit;
 
 /// The signals that are forwarded to the command.
 const FORWARDED: [Signal; 7] =
@@ -38,7 +40,7 @@ pub(super) enum SignalEvent {
 impl Signals {
     pub(super) fn register() -> io::Result<Self> {
         let ignored = ignored();
-        let forwarded = FORWARDED.into_iter().filter(|signal| ignored & bit(*signal) == 0);
+        let forwarded = FORWARDED.into_iter().filter(|signal| ignored & u64::from(bit(*signal)) == 0);
         let forwarded = forwarded.map(|signal| Ok((signal, stream(signal)?))).collect::<io::Result<_>>()?;
         Ok(Self { forwarded, continued: stream(Signal::CONT)?, child: stream(Signal::CHILD)? })
     }
@@ -69,12 +71,18 @@ impl Signals {
     }
 }
 
-fn stream(kind: Signal) -> io::Result<Stream> {
-    signal(SignalKind::from_raw(kind.as_raw()))
+/// Ends this process by SIGINT. A shell takes any normal exit, even with status 130, to mean that the program has
+/// handled Ctrl-C, and continues its script.
+///
+/// Returns if this process is PID 1, which the kernel protects from its own signals.
+pub(super) fn die_of_interrupt() {
+    if !getpid().is_init() {
+        let _ = signal_hook::low_level::emulate_default_handler(Signal::INT.as_raw());
+    }
 }
 
-fn bit(signal: Signal) -> u64 {
-    1 << (signal.as_raw() - 1)
+fn stream(kind: Signal) -> io::Result<Stream> {
+    signal(SignalKind::from_raw(kind.as_raw()))
 }
 
 /// Returns the mask of the signals that were ignored at startup, for example under `nohup`. The command

@@ -10,8 +10,11 @@ use tokio::time::{Instant, sleep_until};
 use super::{
     EXIT_TIMEOUT,
     child::Group,
+    job_control::{JobControl, Stranded, waits_for_terminal},
     lease::{Deadline, POLL_INTERVAL, Step},
+    processes::Process,
     signals::{INTERRUPTS, SignalEvent, Signals},
+    witness::REPORTED,
 };
 use crate::{args::RunOptions, failure::print_stderr};
 
@@ -26,6 +29,8 @@ pub(super) struct Ending {
     pub(super) stop: Option<Stop>,
     /// A message about a process that survived SIGKILL.
     pub(super) survivor: Option<&'static str>,
+    /// A signal from the terminal that has reached the command, but not this process's group.
+    pub(super) missed: Option<Signal>,
 }
 
 /// Why the command and its descendants had to stop.
@@ -34,6 +39,8 @@ pub(super) enum Stop {
     Lost { key: String },
     /// `--max-hold` elapsed.
     MaxHold,
+    /// The command needed the terminal, and could never get it.
+    Stranded,
     /// The command was told to stop, and has exited.
     Interrupted,
     /// The command has exited after another signal, such as SIGHUP for a reload. That signal may have been the reason.
@@ -48,6 +55,7 @@ pub(super) async fn supervise(
     guard: &LockGuard,
     group: &mut Group,
     options: &RunOptions,
+    hold_until: Option<Instant>,
     signals: &mut Signals,
 ) -> Ending {
     let now = Instant::now();
@@ -55,10 +63,13 @@ pub(super) async fn supervise(
         guard,
         group,
         deadline: Deadline::new(guard.remaining(), options.grace, now),
-        hold_until: options.max_hold.and_then(|limit| now.checked_add(limit)),
+        job_control: JobControl::default(),
+        hold_until,
         signals_command_only: options.signal_command_only,
         stop_at_exit: None,
         broadcast: None,
+        expects_echo: false,
+        missed: None,
         stop: None,
         killed_at: None,
         exit: None,
@@ -68,13 +79,15 @@ pub(super) async fn supervise(
     if !guard.is_held() && !matches!(supervisor.stop, Some(Stop::Lost { .. })) {
         supervisor.stop = Some(lost(guard));
     }
-    Ending { exit: supervisor.exit, stop: supervisor.stop, survivor }
+    let Supervisor { exit, stop, missed, .. } = supervisor;
+    Ending { exit, stop, survivor, missed }
 }
 
 struct Supervisor<'a> {
     guard: &'a LockGuard,
     group: &'a mut Group,
     deadline: Deadline,
+    job_control: JobControl,
     /// When `--max-hold` elapses.
     hold_until: Option<Instant>,
     /// Whether `--signal-command-only` is set.
@@ -83,6 +96,10 @@ struct Supervisor<'a> {
     stop_at_exit: Option<Stop>,
     /// The latest signal that was forwarded to all descendants.
     broadcast: Option<Signal>,
+    /// Whether the witness is about to report a signal that this process has sent.
+    expects_echo: bool,
+    /// See [`Ending::missed`].
+    missed: Option<Signal>,
     /// Set when the grace period starts.
     stop: Option<Stop>,
     /// When SIGKILL was first sent.
@@ -124,8 +141,11 @@ impl Supervisor<'_> {
                         return None;
                     }
                 }
-                event = signals.next() => self.on_signal(event),
-                () = sleep_until(next) => {}
+                event = signals.next() => {
+                    self.on_signal(event);
+                    self.check_witness().await;
+                }
+                () = sleep_until(next) => self.check_terminal(),
             }
         }
     }
@@ -189,7 +209,8 @@ impl Supervisor<'_> {
                 break;
             }
         }
-        // Ctrl-C bypasses this process while the command is in the foreground.
+        self.check_witness().await;
+        // The signal may have been sent to the command directly.
         let killed_by = exit.and_then(|exit| exit.signal());
         if INTERRUPTS.iter().any(|signal| Some(signal.as_raw()) == killed_by) {
             self.stop_at_exit = Some(Stop::Interrupted);
@@ -208,18 +229,47 @@ impl Supervisor<'_> {
     /// first.
     fn on_signal(&mut self, event: SignalEvent) {
         match event {
-            SignalEvent::Forward(Signal::TSTP) => {
-                // The lease is not renewed while this process is stopped, so no descendant may keep running.
-                self.group.signal_all(Signal::TSTP);
-                Group::suspend_self();
-            }
+            SignalEvent::Forward(Signal::TSTP) => self.job_control.suspend(self.group),
             SignalEvent::Forward(signal) => self.forward(signal),
-            SignalEvent::Continued if self.guard.is_held() => self.group.signal_all(Signal::CONT),
+            SignalEvent::Continued if self.guard.is_held() => self.job_control.resume(self.group),
             SignalEvent::Continued => {}
             SignalEvent::Child => {
-                self.group.handle_stop();
+                self.check_terminal();
                 self.group.reap_orphans();
             }
+        }
+    }
+
+    /// Handles Ctrl-C, Ctrl-\ and a hangup, which bypass this process while the command is in the foreground.
+    async fn check_witness(&mut self) {
+        let Some(signal) = self.group.witnessed().await else { return };
+        let means_stop = if signal == Signal::HUP {
+            self.group.has_lost_terminal()
+        } else {
+            // At the prompt of an interactive shell, which ignores SIGTSTP, Ctrl-C only clears the line.
+            !Process::read(self.group.id()).is_some_and(|command| command.ignores(Signal::TSTP))
+        };
+        if std::mem::take(&mut self.expects_echo) || !means_stop {
+            return;
+        }
+        self.stop_at_exit = Some(Stop::Interrupted);
+        if self.group.terminal().is_some_and(|terminal| terminal.is_foreground(self.group.id())) {
+            self.missed = Some(signal);
+        }
+        if !self.signals_command_only {
+            self.group.signal_others(signal);
+        }
+    }
+
+    /// Handles a command that is stopped in a terminal. After a loss, the command must not be resumed here.
+    fn check_terminal(&mut self) {
+        if !self.has_exited
+            && self.guard.is_held()
+            && let Err(Stranded) = self.job_control.check(self.group, !self.deadline.is_stopping())
+            && self.deadline.start_grace(Instant::now())
+        {
+            self.stop = Some(Stop::Stranded);
+            self.group.terminate();
         }
     }
 
@@ -235,9 +285,14 @@ impl Supervisor<'_> {
         }
         if means_stop && !self.signals_command_only {
             self.broadcast = Some(signal);
+            self.expects_echo |= REPORTED.contains(&signal);
             self.group.signal_all(signal);
         } else {
             self.group.signal_command(signal);
+        }
+        // A stopped process only handles the signal once it is resumed.
+        if means_stop && !self.has_exited && self.guard.is_held() && waits_for_terminal(self.group) {
+            self.group.signal(Signal::CONT);
         }
     }
 }

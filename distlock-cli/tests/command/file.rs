@@ -12,11 +12,11 @@ use crate::{
     ui,
 };
 
-fn url(directory: &TempDir) -> String {
+pub(crate) fn url(directory: &TempDir) -> String {
     format!("{}?response_timeout=20s", directory.lock_url())
 }
 
-async fn call(directory: &TempDir, line: &str) -> Outcome {
+pub(crate) async fn call(directory: &TempDir, line: &str) -> Outcome {
     outcome(&mut distlock_at(&url(directory), &line.split(' ').collect::<Vec<_>>())).await
 }
 

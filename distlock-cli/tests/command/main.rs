@@ -17,11 +17,15 @@ mod records;
 #[cfg(target_os = "linux")]
 mod run_descendants;
 mod run_endings;
+#[cfg(target_os = "linux")]
+mod run_file;
 mod run_loss;
 #[cfg(target_os = "linux")]
 mod run_nemesis;
+mod run_shell;
 mod run_signals;
 mod run_terminal;
+mod run_waiting;
 mod semaphores;
 mod terminal;
 mod top;

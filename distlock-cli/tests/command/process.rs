@@ -32,6 +32,24 @@ pub(crate) fn distlock_at(url: &str, arguments: &[&str]) -> Command {
     command
 }
 
+/// The path of the CLI.
+pub(crate) const DISTLOCK: &str = env!("CARGO_BIN_EXE_distlock");
+
+/// Builds a command that runs a script in which `$0` is the CLI. `shell` is the command line before `-c`.
+pub(crate) fn script_at(url: &str, shell: &[&str], script: &str) -> Command {
+    let mut command = Command::new(shell[0]);
+    command.args(&shell[1..]).args(["-c", script, DISTLOCK]).env("DISTLOCK_URL", url).kill_on_drop(true);
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+}
+
+/// Returns `false` if this system does not let the tests create namespaces, as in a default Docker container.
+#[cfg(target_os = "linux")]
+pub(crate) async fn can_unshare() -> bool {
+    let status = Command::new("unshare").args(["-Urmpf", "--mount-proc", "true"]).status().await;
+    status.is_ok_and(|status| status.success())
+}
+
 /// Returns the same command with standard output closed.
 pub(crate) fn without_output(command: &Command) -> Command {
     with_redirection(command, ">&-")
@@ -124,6 +142,13 @@ impl Running {
             lines.push(line);
         }
         lines
+    }
+
+    /// Reads standard error until a line contains `wanted`.
+    pub(crate) async fn wait_for_message(&mut self, wanted: &str) {
+        let mut lines = BufReader::new(self.child.stderr.as_mut().expect("its messages")).lines();
+        while !in_time(SOON, lines.next_line()).await.expect("its messages").expect(wanted).contains(wanted) {
+        }
     }
 
     /// Sends a signal to `distlock` itself.

@@ -10,11 +10,9 @@ use tokio::{io::AsyncWriteExt, process::Command};
 
 use crate::{
     SOON,
-    process::{Running, distlock_at},
+    process::{DISTLOCK, Running, distlock_at},
     run_signals::is_ignored,
 };
-
-const DISTLOCK: &str = env!("CARGO_BIN_EXE_distlock");
 
 /// Ways in which a script can start `$STEP` outside its process group.
 const ESCAPES: [&str; 3] = [

@@ -156,6 +156,15 @@ async fn a_command_with_several_keys_gets_all_or_none() {
 }
 
 #[tokio::test]
+async fn the_permit_is_in_the_environment_whenever_permits_are_requested() {
+    for (flags, permit) in [(&["--permits", "1"][..], "0\n"), (&[], "none\n")] {
+        let arguments =
+            [&["run", "gpu"], flags, &["--", "sh", "-c", "echo ${DISTLOCK_PERMIT-none}"]].concat();
+        assert_eq!(outcome(&mut distlock_at("memory://", &arguments)).await.stdout, permit);
+    }
+}
+
+#[tokio::test]
 async fn a_token_of_another_lock_is_not_inherited() {
     let server = RedisServer::start();
     let mut command =

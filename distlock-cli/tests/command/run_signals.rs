@@ -101,7 +101,7 @@ async fn a_signal_ends_a_wait_and_leaves_nothing_behind() {
 
 /// Returns the process ID of the guard, which kills the command if `distlock run` dies.
 #[cfg(target_os = "linux")]
-async fn guard_of(distlock: u32) -> String {
+pub(crate) async fn guard_of(distlock: u32) -> String {
     let children = format!("/proc/{distlock}/task/{distlock}/children");
     let guard = async || {
         let children = std::fs::read_to_string(&children).unwrap();
@@ -116,7 +116,7 @@ async fn guard_of(distlock: u32) -> String {
 }
 
 #[cfg(target_os = "linux")]
-async fn signal(process: &str, signal: &str) {
+pub(crate) async fn signal(process: &str, signal: &str) {
     let sent = tokio::process::Command::new("kill").args([&format!("-{signal}"), process]).status().await;
     assert!(sent.unwrap().success());
 }
@@ -141,8 +141,6 @@ async fn a_distlock_that_is_killed_takes_along_what_its_command_has_started() {
     let script = "(trap '' HUP; echo ready; while :; do sleep 0.02; done) & wait";
     let arguments = ["run", "order:42", "--ttl", "2s", "--", "sh", "-c", script];
     let mut running = Running::start(&mut distlock_at(&server.url(), &arguments)).await;
-    // The command starts a moment before its guard.
-    guard_of(running.child.id().unwrap()).await;
     running.signal("KILL").await;
     // The pipe reaches EOF only when the inner shell exits.
     assert_eq!(running.rest().await, [""; 0]);

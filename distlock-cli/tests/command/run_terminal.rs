@@ -26,13 +26,12 @@ async fn the_interrupt_key_ends_a_command_that_has_not_read_anything() {
         return;
     }
     let server = RedisServer::start();
-    // `cat` may already have the terminal, and get SIGINT directly. `sleep` only gets it from `distlock`.
     for script in ["echo ready; exec cat", "echo ready; exec sleep 60"] {
         let mut screen =
             Screen::distlock(&["run", "order:42", "--", "sh", "-c", script], &server.url(), 24, 80);
         screen.wait_for(|text| text.contains("ready")).await;
         screen.press("\x03").await;
-        assert_eq!(screen.exited().await, 130, "{script}");
+        assert_eq!(screen.status().await.signal(), Some(2), "{script}");
         assert_eq!(server.keys().await, [""; 0], "{script}");
     }
 }
@@ -48,9 +47,7 @@ async fn the_interrupt_key_ends_it_at_every_moment_of_its_start() {
         tokio::time::sleep(Duration::from_millis(milliseconds)).await;
         screen.press("\x03").await;
         let status = screen.status().await;
-        // SIGINT kills `distlock` if it arrives before the handlers are installed.
-        let is_killed = status.signal() == Some(2);
-        assert!(is_killed || status.code() == Some(130), "{milliseconds} ms: {status}, {}", screen.text());
+        assert_eq!(status.signal(), Some(2), "{milliseconds} ms: {status}, {}", screen.text());
         assert_eq!(server.keys().await, [""; 0], "{milliseconds} ms");
     }
 }

@@ -1,0 +1,237 @@
+//! `distlock run` in a shell: Ctrl-C stops a script, and a command that wants the terminal gets it.
+
+use std::os::unix::process::ExitStatusExt;
+
+use test_support::{RedisServer, eventually};
+
+use crate::{
+    SOON,
+    process::{DISTLOCK, Running, distlock_at},
+    run_signals::is_ignored,
+    terminal::Screen,
+};
+
+/// A command that reads two lines from the terminal. The screen only shows `got one` once it has the terminal.
+const READS: &str = "sh -c 'read -r a; echo got $a; read -r b; echo then $b'";
+
+/// Starts a bash script, in which `$0` is the CLI.
+fn script(server: &RedisServer, script: &str) -> Screen {
+    Screen::start("bash", &["-c", script, DISTLOCK], &server.url(), 40, 200)
+}
+
+/// Starts an interactive bash, in which `$D` is the CLI, and which reports a stopped job immediately.
+async fn shell(server: &RedisServer) -> Screen {
+    let mut screen = Screen::start("bash", &["--norc", "-i"], &server.url(), 60, 200);
+    screen.press(&format!("unset HISTFILE; set -b; PS1='$ ' D={DISTLOCK}; echo be''gun\r")).await;
+    screen.wait_for(|text| text.contains("begun")).await;
+    screen
+}
+
+async fn shows(screen: &mut Screen, wanted: &str) {
+    screen.wait_for(|text| text.contains(wanted)).await;
+}
+
+/// Types a line, and waits for the response. A carriage return would not end a line that is typed ahead at a prompt.
+async fn enter(screen: &mut Screen, line: &str, response: &str) {
+    screen.press(&format!("{line}\n")).await;
+    shows(screen, response).await;
+}
+
+async fn is_free(server: &RedisServer) {
+    eventually(SOON, async || server.keys().await.is_empty()).await;
+}
+
+#[tokio::test]
+async fn the_interrupt_key_stops_a_script() {
+    if is_ignored(2) {
+        return;
+    }
+    let server = RedisServer::start();
+    // A command in the foreground is the only one that gets SIGINT from the terminal.
+    for command in [
+        "sh -c 'echo got one; exec sleep 100'",
+        READS,
+        &format!("$0 run inner -- {READS}"),
+        "sh -c 'echo got one; exec sleep 100' </dev/null",
+    ] {
+        let mut screen = script(&server, &format!("$0 run db -- {command}; echo went on"));
+        enter(&mut screen, "one", "got one").await;
+        screen.press("\x03").await;
+        assert_eq!(screen.status().await.signal(), Some(2), "{command}: {}", screen.text());
+        assert_eq!(server.keys().await, [""; 0], "{command}");
+    }
+}
+
+#[tokio::test]
+async fn a_waiting_run_names_the_holder_and_the_interrupt_key_stops_its_script() {
+    if is_ignored(2) {
+        return;
+    }
+    let server = RedisServer::start();
+    let holder = ["run", "db", "--", "sh", "-c", "echo ready; exec sleep 100"];
+    let _holder = Running::start(&mut distlock_at(&format!("{}?owner=pod-7", server.url()), &holder)).await;
+    // The second run holds `cache` while it waits.
+    for keys in ["db", "cache --and db"] {
+        let mut screen = script(&server, &format!("$0 run {keys} --wait 1h -- true; echo went on"));
+        shows(&mut screen, "distlock: waiting for `db`, which is held by pod-7").await;
+        screen.press("\x03").await;
+        assert_eq!(screen.status().await.signal(), Some(2), "{}", screen.text());
+        assert_eq!(server.wait_queue_of("lock:db").await, None);
+    }
+}
+
+#[tokio::test]
+async fn a_command_that_handles_the_interrupt_key_keeps_its_status() {
+    if is_ignored(2) {
+        return;
+    }
+    let server = RedisServer::start();
+    let command = "sh -c 'trap \"exit 130\" INT; echo ready; while :; do sleep 0.02; done'";
+    let mut screen = script(&server, &format!("$0 run db -- {command}; echo status $?"));
+    shows(&mut screen, "ready").await;
+    screen.press("\x03").await;
+    shows(&mut screen, "status 130").await;
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn as_pid_1_an_interrupted_run_exits_with_130() {
+    use crate::process::{can_unshare, outcome, script_at};
+
+    if is_ignored(2) || !can_unshare().await {
+        return;
+    }
+    let container = ["unshare", "-Urpf", "--mount-proc", "sh"];
+    let mut command = script_at("memory://", &container, "exec $0 run db -- sh -c 'kill -INT $$'");
+    assert_eq!(outcome(&mut command).await.status, 130);
+}
+
+#[tokio::test]
+async fn a_nested_run_reads_from_the_terminal_and_can_be_suspended() {
+    let server = RedisServer::start();
+    let mut screen = shell(&server).await;
+    screen.press(&format!("$D run a -- $D run b -- {READS}\r")).await;
+    eventually(SOON, async || server.has("lock:b").await).await;
+    enter(&mut screen, "one", "got one").await;
+    screen.press("\x1a").await;
+    shows(&mut screen, "Stopped").await;
+    enter(&mut screen, "fg; echo status $?\ntwo", "then two").await;
+    shows(&mut screen, "status 0").await;
+    is_free(&server).await;
+}
+
+#[tokio::test]
+async fn a_background_run_stops_for_input_until_fg_or_kill() {
+    let server = RedisServer::start();
+    for runs in ["$D run a --", "$D run a -- $D run b --"] {
+        let mut screen = shell(&server).await;
+        enter(&mut screen, &format!("{runs} {READS} &"), "Stopped").await;
+        enter(&mut screen, "fg\none\ntwo", "then two").await;
+        is_free(&server).await;
+
+        let mut screen = shell(&server).await;
+        enter(&mut screen, &format!("{runs} {READS} &"), "Stopped").await;
+        enter(&mut screen, "kill %1", "Exit 143").await;
+        is_free(&server).await;
+    }
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_command_that_handles_the_terminals_signals_gets_the_terminal() {
+    // Like `top`, this stops itself with SIGSTOP when it is in the background.
+    let top = r#"sh -c 'trap "kill -STOP $$" TTIN; until read -r a; do :; done; echo got $a'"#;
+    let server = RedisServer::start();
+    for command in [top, &format!("timeout 100 {READS}")] {
+        let mut screen = script(&server, &format!("$0 run a -- {command} | cat"));
+        enter(&mut screen, "one\ntwo", "got one").await;
+        assert_eq!(screen.exited().await, 0, "{command}");
+    }
+}
+
+// `top` fails if its first use of the terminal is interrupted.
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn an_interactive_command_starts_in_the_foreground() {
+    let server = RedisServer::start();
+    // The fields of `stat` are the process group, the session, the terminal and its foreground group.
+    let command = r#"sh -c 'read -r _ _ _ _ own _ _ front _ </proc/$$/stat; echo away $((own != front))'"#;
+    for (before, after, is_away) in
+        [("exec", "", 0), ("", "; true", 0), ("$0 run b --", "; true", 0), ("", "| cat", 1)]
+    {
+        let mut screen = script(&server, &format!("{before} $0 run a -- {command} {after}"));
+        assert_eq!(screen.exited().await, 0);
+        assert!(screen.text().contains(&format!("away {is_away}")), "{before} {after}: {}", screen.text());
+    }
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn the_interrupt_key_reaches_all_descendants_and_prevents_a_record() {
+    if is_ignored(2) {
+        return;
+    }
+    let server = RedisServer::start();
+    // The shell only runs its trap once the step in the other session has exited.
+    let command = r#"sh -c 'trap "exit 0" INT; setsid sh -c "echo ready; exec sleep 100"'"#;
+    for inner in ["", "$0 run b --"] {
+        let mut screen = script(&server, &format!("exec $0 run a --once 1h -- {inner} {command}"));
+        shows(&mut screen, "ready").await;
+        screen.press("\x03").await;
+        assert_eq!(screen.exited().await, 0, "{inner}");
+        assert_eq!(server.keys().await, [""; 0], "{inner}");
+    }
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_hangup_under_a_script_reaches_all_descendants_and_prevents_a_record() {
+    if is_ignored(1) {
+        return;
+    }
+    let server = RedisServer::start();
+    // The kernel signals the script and the foreground group, but not `distlock`.
+    let command = r#"sh -c 'trap "exit 0" HUP; setsid sh -c "echo ready; exec sleep 100"'"#;
+    let mut screen = script(&server, &format!("$0 run a --once 1h -- {command}; true"));
+    shows(&mut screen, "ready").await;
+    let _script = screen.hang_up();
+    is_free(&server).await;
+}
+
+#[tokio::test]
+async fn a_command_substitution_reads_from_the_terminal() {
+    let server = RedisServer::start();
+    let mut screen = shell(&server).await;
+    enter(&mut screen, &format!("echo $($D run a -- {READS})\none\ntwo"), "got one then two").await;
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn concurrent_runs_of_a_script_take_turns_at_the_terminal() {
+    let server = RedisServer::start();
+    let run = |key| format!("$0 run {key} -- sh -c 'echo {key} asks; read -r a </dev/tty; echo got $a'");
+    let mut screen = script(&server, &format!("{} & {}; wait", run("a"), run("b")));
+    screen.wait_for(|text| text.matches("asks").count() == 2).await;
+    enter(&mut screen, "one", "got one").await;
+    enter(&mut screen, "two", "got two").await;
+    assert_eq!(screen.exited().await, 0);
+}
+
+#[tokio::test]
+async fn a_command_that_can_never_get_the_terminal_is_terminated() {
+    let server = RedisServer::start();
+    let mut screen = shell(&server).await;
+    // The subshell exits, so the run is no job of the shell.
+    let line = "($D run a -- sh -c 'until read -r a </dev/tty; do :; done' &)";
+    enter(&mut screen, line, "the command needs the terminal").await;
+    is_free(&server).await;
+}
+
+#[tokio::test]
+async fn the_suspend_key_does_nothing_without_a_shell() {
+    let server = RedisServer::start();
+    let mut screen = script(&server, &format!("exec $0 run a -- {READS}"));
+    enter(&mut screen, "one", "got one").await;
+    enter(&mut screen, "\x1atwo", "then two").await;
+    assert_eq!(screen.exited().await, 0);
+}
