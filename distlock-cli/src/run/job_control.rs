@@ -38,8 +38,10 @@ impl JobControl {
                 group.signal(Signal::CONT);
             }
         } else if waits_for_terminal(group) {
-            self.uses_terminal = true;
-            if terminal.give_to(group.id()) || terminal.has_hung_up() {
+            // The first request may be the one before the start, which must not delay the command if a concurrent run
+            // has just taken the terminal. A command that needs the terminal repeats its request.
+            let is_first = !std::mem::replace(&mut self.uses_terminal, true);
+            if terminal.give_to(group.id()) || terminal.has_hung_up() || is_first {
                 group.signal(Signal::CONT);
             } else if may_suspend && terminal.belongs_to_another_job() {
                 if !terminal::can_suspend() {

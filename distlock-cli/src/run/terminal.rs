@@ -125,9 +125,9 @@ pub(super) fn probe() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Waits until this process is in the foreground. The kernel stops it until `distlock run` has moved it there.
+/// Requests the terminal for this process, which stops until `distlock run` has handled the request.
 pub(super) fn request() {
-    let _ = tcsetpgrp(io::stdin(), getpgrp());
+    let _ = kill_process(getpid(), Signal::TTOU);
 }
 
 /// Lets the program that this process is about to execute request the terminal, if `parent` has it.
