@@ -40,7 +40,9 @@ fn a_host_name_or_a_parameter_of_another_store_is_rejected() {
     for (url, advice) in [
         ("file://tmp/locks", "write `file:///tmp/locks` for an absolute path, or `file://./tmp/locks`"),
         ("file:///tmp/locks?replicas=1", "`replicas` is not supported with `file://`"),
-        ("/tmp/locks", "`file:///directory`"),
+        ("/var/lock/shop", "write `file:///directory` for a lock directory"),
+        ("./locks", "`file://./directory` for a relative one"),
+        ("~/locks", "`~` is not expanded"),
     ] {
         let error = LockManager::builder().url(url).build().unwrap_err();
         assert!(matches!(error, LockError::Config { .. }) && error.to_string().contains(advice), "{error}");

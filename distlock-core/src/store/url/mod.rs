@@ -37,6 +37,13 @@ pub(super) fn split_scheme(url: &str) -> Result<(&str, &str), String> {
     if let Some(parts) = url.split_once(':').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("file")) {
         return Ok(parts);
     }
+    if url.starts_with(['/', '.', '~']) && !url.starts_with("//") {
+        return Err(
+            "the URL is a path; write `file:///directory` for a lock directory, `file://./directory` for a \
+                    relative one, or `unix:///path` for a Redis socket (`~` is not expanded)"
+                .to_owned(),
+        );
+    }
     url.split_once("://").ok_or_else(|| {
         format!("the URL has no scheme; add `redis://` before the host, or use {SUPPORTED_URLS}")
     })
