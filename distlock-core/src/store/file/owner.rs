@@ -2,7 +2,7 @@
 
 use std::{
     hash::{Hash, Hasher},
-    time::{SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use crate::{
@@ -59,6 +59,9 @@ impl Hash for StoredOwner {
 }
 
 impl Owner for StoredOwner {
+    /// Waiters poll, and even the last of a long queue repeats its request after 1.2 s.
+    const TIME_TO_NOTICE: Duration = Duration::from_millis(1500);
+
     fn holder(&self, key: &str) -> Holder {
         Holder::stored(key, self.as_bytes())
     }

@@ -1,6 +1,9 @@
 //! What the rules need to know about an owner.
 
-use std::{hash::Hash, time::SystemTime};
+use std::{
+    hash::Hash,
+    time::{Duration, SystemTime},
+};
 
 use crate::types::{
     holder::{Holder, HolderId},
@@ -9,6 +12,9 @@ use crate::types::{
 
 /// An owner token, in the form in which a store keeps it.
 pub(in crate::store) trait Owner: Copy + Eq + Hash {
+    /// How long a waiter may need to notice that its turn has come.
+    const TIME_TO_NOTICE: Duration = Duration::ZERO;
+
     /// `key` excludes the namespace.
     fn holder(&self, key: &str) -> Holder;
 

@@ -169,13 +169,13 @@ impl<O: Owner> Queue<O> {
     }
 
     /// Removes the entries that have expired. A waiter that is promised a permit has at most its TTL to take it, so a
-    /// stalled waiter blocks the key no longer than its lease would.
+    /// stalled waiter blocks the key no longer than its lease would, unless a live waiter may need longer to notice.
     pub(in crate::store) fn expire(&mut self, mut free: FreePermits<O>, now: Instant) {
         self.waiters.retain(|waiter| waiter.expires > now);
         for waiter in &mut self.waiters {
             if free.first(waiter.permits).is_some() && waiter.is_active(&self.listeners) {
                 free.promise(waiter.permits);
-                waiter.expires = waiter.expires.min(now + waiter.request.ttl);
+                waiter.expires = waiter.expires.min(now + waiter.request.ttl.max(O::TIME_TO_NOTICE));
             }
         }
     }
