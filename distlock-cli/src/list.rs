@@ -77,7 +77,12 @@ async fn print_records(manager: &LockManager, prefix: &str) -> Result<(), Failur
     };
     let (mut records, mut holders) = (Vec::new(), manager.list(prefix));
     while let Some(holder) = holders.next().await {
-        records.extend(Some(holder?).filter(is_done));
+        match holder {
+            Ok(holder) => records.extend(Some(holder).filter(is_done)),
+            // A damaged record fails the list at its end, and must not hide the others.
+            Err(error) if !records.is_empty() => return print(records).and(Err(error.into())),
+            Err(error) => return Err(error.into()),
+        }
         if records.len() == BATCH_SIZE {
             print(std::mem::take(&mut records))?;
         }

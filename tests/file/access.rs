@@ -62,10 +62,77 @@ async fn a_directory_of_another_user_is_reported_with_its_owner() {
     let outcome = lock_unprivileged(&directory);
     let owner = format!("`{}` belongs to user {} and group", directory.locks().display(), user_id());
     assert!(outcome.starts_with("Refused") && outcome.contains(&owner), "{outcome}");
-    assert!(
-        outcome.contains(&format!("mode {mode:o}, so run as the owner of the lock directory")),
-        "{outcome}"
-    );
+    assert!(outcome.contains(&format!("mode {mode:o}; run as the owner of the lock directory")), "{outcome}");
+}
+
+/// Without root, both processes have the same user, and this only shows that they share the directory.
+#[tokio::test]
+async fn a_directory_that_root_creates_goes_to_the_owner_of_its_parent_unless_that_is_sticky() {
+    let owner = if user_id() == 0 { NOBODY } else { user_id() };
+    for (mode, expected) in [(0o755, owner), (0o1777, user_id())] {
+        let directory = TempDir::new();
+        chown(directory.path(), Some(owner), None).unwrap();
+        set_mode(directory.path(), mode);
+        connect(&directory).await;
+        assert_eq!(fs::metadata(directory.locks()).unwrap().uid(), expected);
+    }
+}
+
+#[tokio::test]
+async fn each_command_in_an_error_about_permissions_works() {
+    let (user, group) =
+        if user_id() == 0 { (NOBODY, NOBODY.to_string()) } else { (user_id(), "$(id -g)".into()) };
+    for (is_used, command) in [(true, "sudo chown"), (true, "sudo chgrp"), (false, "sudo install")] {
+        let directory = TempDir::new();
+        if is_used {
+            assert_eq!(child::lock(Command::new(child::program()), &directory.lock_url()), "ran");
+            child::shell(&directory.locks(), "rm -r records/*; chmod -R a-w .");
+        } else {
+            set_mode(directory.path(), 0o555);
+        }
+        let error = lock_unprivileged(&directory);
+        let advice = error.split('`').find(|part| part.starts_with(command));
+        let advice = advice.unwrap_or_else(|| panic!("{error}")).replace("sudo ", "");
+        // This stands in for `sudo` if the tests do not run as root.
+        set_mode(directory.path(), 0o755);
+        let advice = advice.replace(" USER ", &format!(" {user} ")).replace(" GROUP ", &format!(" {group} "));
+        child::shell(directory.path(), &advice);
+        assert_eq!(lock_unprivileged(&directory), "ran", "{advice}");
+    }
+}
+
+#[tokio::test]
+async fn a_diagnosis_finds_a_directory_that_its_users_cannot_share() {
+    let directory = TempDir::new();
+    let locks = connect(&directory).await;
+    locks.lock("k").run(async {}).await.unwrap();
+    let check_after = async |script: &str| {
+        child::shell(&directory.locks(), script);
+        let diagnosis = locks.diagnose().await;
+        let check = diagnosis.servers[0].check(CheckSubject::Directory).unwrap();
+        (check.state, check.finding.clone())
+    };
+    let (state, finding) = check_after("chgrp -R $(id -g) .; chmod g+rwx .").await;
+    assert!(state == CheckState::Weak && finding.contains("chmod -R ug+rwX"), "{finding}");
+    assert_eq!(check_after("chmod -R ug+rwX .").await.0, CheckState::Ok);
+    // Only root can give a directory to a group that its owner is not in. A unit test covers the rule.
+    if user_id() == 0 && cfg!(target_os = "linux") {
+        let (state, finding) = check_after(&format!("chown -R {NOBODY}:0 .")).await;
+        assert!(state == CheckState::Weak && finding.contains("is not in its group"), "{finding}");
+    }
+}
+
+#[tokio::test]
+async fn work_does_not_start_if_this_user_may_not_store_its_record() {
+    let directory = TempDir::new();
+    fs::create_dir(directory.locks()).unwrap();
+    if user_id() == 0 {
+        chown(directory.locks(), Some(NOBODY), Some(NOBODY)).unwrap();
+    }
+    assert_eq!(lock_unprivileged(&directory), "ran");
+    child::shell(&directory.locks(), "rm records/*/*; chmod a-w records/*");
+    let outcome = lock_unprivileged(&directory);
+    assert!(outcome.starts_with("Refused") && outcome.contains("/probe`"), "{outcome}");
 }
 
 #[test]

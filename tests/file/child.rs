@@ -2,7 +2,7 @@
 
 use std::{
     env,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::{Command, Output},
     time::Duration,
 };
@@ -36,6 +36,39 @@ pub(super) fn lock(command: Command, url: &str) -> String {
     let text = String::from_utf8_lossy(&output.stdout);
     let outcome = text.lines().find_map(|line| Some(line.split_once("outcome: ")?.1));
     outcome.unwrap_or_else(|| panic!("{output:?}")).to_owned()
+}
+
+/// Runs the calling test again in a child process, which `shell` starts after running `setup`. Returns true in that
+/// child, and false in the parent once the child has passed.
+fn is_rerun(test: &str, shell: &[&str], setup: &str) -> bool {
+    const IS_RERUN: &str = "DISTLOCK_CHILD_IS_RERUN";
+    if env::var_os(IS_RERUN).is_some() {
+        return true;
+    }
+    let mut command = Command::new(shell[0]);
+    command.args(&shell[1..]).args(["-c", &format!(r#"{setup} && exec "$0" "$@""#)]);
+    command.arg(env::current_exe().unwrap()).args(["--exact", &format!("file::{test}")]).env(IS_RERUN, "1");
+    let output = command.output().unwrap_or_else(|error| panic!("failed to start {command:?}: {error}"));
+    let (out, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    assert!(output.status.success() && out.contains("1 passed"), "{out}{errors}");
+    false
+}
+
+/// [Reruns](is_rerun) the calling test in a process that can have 128 files open.
+pub(super) fn has_few_descriptors(test: &str) -> bool {
+    is_rerun(test, &["sh"], "ulimit -n 128")
+}
+
+/// [Reruns](is_rerun) the calling test in a process that may mount file systems, which no other process sees.
+#[cfg(target_os = "linux")]
+pub(super) fn has_own_mounts(test: &str) -> bool {
+    is_rerun(test, &["unshare", "--map-root-user", "--mount", "sh"], "true")
+}
+
+/// Runs a shell command in `directory`.
+pub(super) fn shell(directory: &Path, script: &str) {
+    let output = Command::new("sh").args(["-ec", script]).current_dir(directory).output().unwrap();
+    assert!(output.status.success(), "{script}: {output:?}");
 }
 
 #[tokio::test]

@@ -2,10 +2,10 @@
 
 use std::{
     fs,
-    time::{Duration, UNIX_EPOCH},
+    time::{Duration, Instant, UNIX_EPOCH},
 };
 
-use distlock::{Acquired, MAX_BUILT_IN_PERMITS, OwnerToken, Store};
+use distlock::{Acquired, Enqueue, MAX_BUILT_IN_PERMITS, OwnerToken, Store};
 use futures_util::future::try_join_all;
 use test_support::{TempDir, eventually};
 use tokio::task::unconstrained;
@@ -48,6 +48,37 @@ async fn new_records_remove_expired_ones_and_spare_the_others() {
     })
     .await;
     assert!(live.exists());
+}
+
+#[tokio::test]
+async fn each_new_record_removes_the_expired_ones_of_a_small_folder() {
+    let directory = TempDir::new();
+    let (store, owner) = (open(&directory), OwnerToken::random());
+    store.acquire(&key("k"), &owner, LONG, false).await.unwrap();
+    let record =
+        async || assert!(store.mark_done(&key("k"), &owner, LONG, Duration::ZERO, "").await.unwrap());
+    record().await;
+    let expired = fs::read(directory.locks().join(RECORD_OF_K)).unwrap();
+    for _ in 0..5 {
+        let path = install(&directory, &format!("{}/{:040x}", &RECORD_OF_K[..10], 0), &expired);
+        record().await;
+        assert!(!path.exists());
+    }
+}
+
+#[tokio::test]
+async fn a_waiter_with_a_short_ttl_keeps_its_turn_until_it_must_have_polled() {
+    let directory = TempDir::new();
+    let (store, key, [holder, waiter, later]) =
+        (open(&directory), key("k"), [(); 3].map(|()| OwnerToken::random()));
+    store.acquire(&key, &holder, LONG, false).await.unwrap();
+    let (began, enqueue) = (Instant::now(), Enqueue::new(tokio::time::Instant::now()));
+    store.acquire_or_enqueue(&key, &waiter, Duration::from_millis(10), false, enqueue).await.unwrap();
+    store.release(&key, &holder).await.unwrap();
+    let is_granted =
+        async || matches!(store.acquire(&key, &later, LONG, false).await, Ok(Acquired::Granted { .. }));
+    eventually(TIMEOUT, is_granted).await;
+    assert!(began.elapsed() >= Duration::from_millis(1200));
 }
 
 #[tokio::test]

@@ -31,8 +31,9 @@ async fn a_shard_with_any_changed_byte_or_any_truncation_grants_nothing() {
 async fn a_damaged_shard_only_fails_its_own_keys_until_it_is_reset() {
     let directory = TempDir::new();
     let (locks, path) = (connect(&directory).await, directory.locks().join(SHARD_OF_K));
-    let token = locks.lock("k").fenced().acquire().await.unwrap().fencing_token();
-    locks.inspect("k").await.unwrap();
+    let held = locks.lock("k").fenced().acquire().await.unwrap();
+    let token = held.fencing_token();
+    held.release().await.unwrap();
     fs::write(&path, "").unwrap();
 
     let locks = connect(&directory).await;
@@ -64,6 +65,29 @@ async fn a_damaged_record_does_not_let_the_work_run_again() {
         assert_store_error(&error, StoreErrorKind::Nonsense, "delete the file to let the work run again");
     }
     locks.lock("k").run(async {}).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_damaged_record_hides_no_other_record_and_can_be_forgotten() {
+    let directory = TempDir::new();
+    let locks = connect(&directory).await;
+    for name in (0..40).map(|number| number.to_string()).chain(["k".to_owned()]) {
+        locks.lock(name).once(LONG).acquire().await.unwrap().release().await.unwrap();
+    }
+    fs::write(directory.locks().join(RECORD_OF_K), "").unwrap();
+
+    let (mut list, mut listed) = (locks.list(""), Vec::new());
+    while let Some(holder) = list.next().await {
+        listed.push(holder);
+    }
+    assert_store_error(&listed.pop().unwrap().unwrap_err(), StoreErrorKind::Nonsense, RECORD_OF_K);
+    assert_eq!(listed.into_iter().flatten().count(), 40);
+
+    let files = async || locks.diagnose().await.servers[0].check(CheckSubject::Files).unwrap().state;
+    assert_eq!(files().await, CheckState::Broken);
+    assert!(locks.forget("k").await.unwrap());
+    assert_eq!(files().await, CheckState::Ok);
+    assert!(locks.lock("k").once(LONG).acquire().await.unwrap().is_held());
 }
 
 #[tokio::test]

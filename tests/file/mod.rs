@@ -9,9 +9,14 @@ use test_support::TempDir;
 
 mod access;
 mod child;
+#[cfg(target_os = "linux")]
+mod cleaners;
 mod crowds;
 mod damage;
+mod descriptors;
 pub(crate) mod format;
+#[cfg(target_os = "linux")]
+mod full_disk;
 mod paths;
 #[cfg(target_os = "linux")]
 mod reboots;

@@ -6,7 +6,10 @@ use super::handle::LockManager;
 use crate::{
     store::{HolderPages, retry::send_with_retries},
     telemetry::events,
-    types::{error::LockError, holder::Holder},
+    types::{
+        error::LockError,
+        holder::{Holder, HolderId},
+    },
 };
 
 impl LockManager {
@@ -245,8 +248,12 @@ impl LockManager {
     #[doc(alias("invalidate", "evict", "reset", "rerun"))]
     pub async fn forget(&self, key: impl AsRef<str>) -> Result<bool, LockError> {
         let (store, key) = (&self.state().store, self.key(key.as_ref())?);
-        let done = send_with_retries(|| store.done(&key)).await.map_err(|error| error.for_key(key.name()))?;
-        let Some(record) = done.and_then(|done| done.holder.id()) else { return Ok(false) };
+        let record = match send_with_retries(|| store.done(&key)).await {
+            Ok(done) => done.and_then(|done| done.holder.id()),
+            Err(error) if error.has_no_intact_record() => Some(HolderId::OF_DAMAGED_RECORD),
+            Err(error) => return Err(error.for_key(key.name())),
+        };
+        let Some(record) = record else { return Ok(false) };
         send_with_retries(|| store.forget(&key, record)).await.map_err(|error| error.for_key(key.name()))
     }
 }

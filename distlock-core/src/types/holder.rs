@@ -301,6 +301,9 @@ impl fmt::Display for OpenTransaction {
 }
 
 impl HolderId {
+    /// Stands for a damaged completion record, whose id cannot be read.
+    pub(crate) const OF_DAMAGED_RECORD: Self = Self([0; 20]);
+
     /// Computes the id for a stored lock value.
     ///
     /// The id is the SHA-1 hash of the value, so a Lua script can compute and compare it on the server.

@@ -1,6 +1,7 @@
 //! Moves file operations off the caller's runtime, and limits how long the caller waits for them.
 
 use std::{
+    array,
     future::pending,
     mem,
     sync::{Arc, mpsc::Sender},
@@ -8,7 +9,11 @@ use std::{
 };
 
 use futures_util::future::OptionFuture;
-use tokio::{runtime::Handle, sync::oneshot, time::timeout};
+use tokio::{
+    runtime::Handle,
+    sync::{Semaphore, oneshot},
+    time::timeout,
+};
 
 use super::{
     clock,
@@ -16,6 +21,7 @@ use super::{
     errors,
     owner::StoredOwner,
     presence::Presence,
+    recovery,
     shard::Access,
     state::{Queued, State},
     watch::Watch,
@@ -26,6 +32,16 @@ use crate::{
     types::{error::StoreError, key::Key},
     util::{sync::Mutex, sys},
 };
+
+/// How many operations of one [`Lane`] run at a time. Each takes a thread, and up to two descriptors.
+const LANE_WIDTH: usize = 16;
+
+/// Completion records have their own lane, so that a burst of their syncs does not make other operations time out.
+#[derive(Clone, Copy)]
+enum Lane {
+    Records,
+    Others,
+}
 
 pub(super) struct Client {
     pub(super) directory: Arc<Directory>,
@@ -39,6 +55,7 @@ struct Threads {
     worker: Sender<Message>,
     background: Handle,
     presence: Arc<Presence>,
+    lanes: [Arc<Semaphore>; 2],
 }
 
 /// A guard keeps its store alive, and a forked child never drops its parent's value, so this happens after the last
@@ -72,23 +89,45 @@ impl Client {
         self.response(&background, Duration::ZERO, response).await
     }
 
-    /// Runs slow file operations that need no lock, such as a sync, without delaying the worker.
+    /// Runs slow file operations that need no lock, without delaying the worker. They are repeated after a
+    /// [repair](recovery).
     pub(super) async fn run_unlocked<T: Send + 'static>(
         &self,
-        operation: impl FnOnce(&Directory) -> Result<T, StoreError> + Send + 'static,
+        operation: impl Fn(&Directory) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
-        self.run_unlocked_within(Duration::ZERO, operation).await
+        self.run_in(Lane::Others, Duration::ZERO, operation).await
     }
 
-    /// Like [`run_unlocked`](Self::run_unlocked), but waits for `limit` if that is longer than the usual timeout.
-    pub(super) async fn run_unlocked_within<T: Send + 'static>(
+    /// Like [`run_unlocked`](Self::run_unlocked), for the sync of a record. Waits for `limit` if that is longer than the
+    /// usual timeout.
+    pub(super) async fn run_sync<T: Send + 'static>(
         &self,
         limit: Duration,
-        operation: impl FnOnce(&Directory) -> Result<T, StoreError> + Send + 'static,
+        operation: impl Fn(&Directory) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
-        let (background, directory) =
-            (background_runtime().map_err(errors::no_thread)?, Arc::clone(&self.directory));
-        self.response(&background, limit, background.spawn_blocking(move || operation(&directory))).await
+        self.run_in(Lane::Records, limit, operation).await
+    }
+
+    async fn run_in<T: Send + 'static>(
+        &self,
+        lane: Lane,
+        limit: Duration,
+        operation: impl Fn(&Directory) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let (background, lane) = self.with_threads(|threads| {
+            Ok((threads.background.clone(), Arc::clone(&threads.lanes[lane as usize])))
+        })?;
+        let (directory, (reply, response)) = (Arc::clone(&self.directory), oneshot::channel());
+        // A task waits for the turn, because a caller that is not polled would keep it from the others.
+        background.spawn(async move {
+            let turn = lane.acquire_owned().await;
+            tokio::task::spawn_blocking(move || {
+                let result = recovery::with_repair(&directory, || operation(&directory));
+                drop(turn);
+                let _ = reply.send(result);
+            });
+        });
+        self.response(&background, limit, response).await
     }
 
     /// Completes when a queued owner should repeat its request.
@@ -117,7 +156,9 @@ impl Client {
             LeakInChild::new(Some(Box::pin(timeout(limit.max(self.response_timeout * 2), response))))
         };
         match OptionFuture::from(response.own().as_mut()).await {
-            Some(Ok(Ok(result))) => result,
+            Some(Ok(Ok(result))) => {
+                result.map_err(|error| errors::with_access_advice(error, &self.directory.root))
+            }
             Some(Err(_)) => Err(errors::stalled(&self.directory.root)),
             _ => Err(StoreError::panicked()),
         }
@@ -125,20 +166,29 @@ impl Client {
 
     /// Sends a message to the worker, and returns the background runtime.
     fn send(&self, message: Message) -> Result<Handle, StoreError> {
+        self.with_threads(|threads| {
+            threads.worker.send(message).map_err(|_| StoreError::panicked())?;
+            Ok(threads.background.clone())
+        })
+    }
+
+    fn with_threads<T>(
+        &self,
+        using: impl FnOnce(&Threads) -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
         let mut threads = self.threads.lock();
-        let threads = match threads.own() {
+        using(match threads.own() {
             Some(threads) => threads,
             none => none.insert(self.start_threads().map_err(errors::no_thread)?),
-        };
-        threads.worker.send(message).map_err(|_| StoreError::panicked())?;
-        Ok(threads.background.clone())
+        })
     }
 
     fn start_threads(&self) -> std::io::Result<Threads> {
         let (directory, queued, presence) =
             (Arc::clone(&self.directory), Arc::clone(&self.queued), Presence::new());
         let worker = Worker::start(directory, queued, Arc::clone(&presence), self.response_timeout)?;
-        Ok(Threads { worker, background: background_runtime()?, presence })
+        let lanes = array::from_fn(|_| Arc::new(Semaphore::new(LANE_WIDTH)));
+        Ok(Threads { worker, background: background_runtime()?, presence, lanes })
     }
 }
 

@@ -10,7 +10,9 @@ use std::{
 
 use super::{
     directory::{Directory, Staged},
-    errors, mounts, platform,
+    errors,
+    mounts::{self, Mount},
+    platform, records,
     shard::{Access, Shard},
 };
 use crate::{
@@ -34,9 +36,9 @@ impl Scope {
             .ok()
             .or_else(|| Some(root.parent()?.canonicalize().ok()?.join(root.file_name()?)));
         let path = resolved.unwrap_or_else(|| root.to_owned());
-        let file_system = mounts::file_system_of(&path);
+        let mount = Mount::of(&path);
         let mut risks = Vec::new();
-        if let Some(risk) = file_system.as_deref().and_then(mounts::risk_of) {
+        if let Some(risk) = mount.as_ref().and_then(Mount::risk) {
             risks.push(Check::new(CheckSubject::FileSystem, CheckState::Weak, risk));
         }
         if platform::is_world_writable(&path) {
@@ -44,20 +46,34 @@ impl Scope {
                         directory with mode 700, or 2770 for a group";
             risks.push(Check::new(CheckSubject::Directory, CheckState::Weak, risk));
         }
-        Self { path, file_system, risks }
+        Self { path, file_system: mount.map(|mount| mount.file_system), risks }
     }
 }
 
 /// Runs all checks. The only changes are temporary files, which show whether this user can write.
 pub(super) fn diagnose(directory: &Directory, timeout: Duration) -> Vec<Check> {
-    let broken = |subject, error: StoreError| Check::new(subject, CheckState::Broken, error.to_string());
+    let broken = |subject, error| {
+        Check::new(
+            subject,
+            CheckState::Broken,
+            errors::with_access_advice(error, &directory.root).to_string(),
+        )
+    };
     let access = match check_access(directory) {
         Ok(finding) => Check::new(CheckSubject::Directory, CheckState::Ok, finding),
         Err(error) => return vec![broken(CheckSubject::Directory, error)],
     };
     let Scope { path, file_system, risks: mut checks } = Scope::of(&directory.root);
+    #[cfg(unix)]
+    if checks.iter().all(|check| check.subject != CheckSubject::Directory) {
+        let problem = super::sharing::problem_of(directory);
+        checks.extend(problem.map(|problem| Check::new(CheckSubject::Directory, CheckState::Weak, problem)));
+    }
     let scope = format!("locks exclude the processes of this machine that use `{}`", path.display());
     let (state, place) = match &file_system {
+        Some(name) if mounts::is_temporary(&path) => {
+            (CheckState::Ok, format!(", on {name}, except systemd services with PrivateTmp"))
+        }
         Some(name) => (CheckState::Ok, format!(", on {name}")),
         None => (CheckState::Unknown, "; check that it is on a local disk".to_owned()),
     };
@@ -75,14 +91,35 @@ pub(super) fn diagnose(directory: &Directory, timeout: Duration) -> Vec<Check> {
     let deadline = Instant::now() + timeout;
     let failures = (0..=u8::MAX).filter_map(|number| check_shard(directory, number, deadline, timeout).err());
     checks.extend(failures.map(|error| broken(CheckSubject::Files, error)));
+    let (failures, has_read_all) = check_records(directory, deadline);
+    checks.extend(failures.into_iter().map(|error| broken(CheckSubject::Files, error)));
     if checks.iter().all(|check| check.subject != CheckSubject::Files) {
-        checks.push(Check::new(
-            CheckSubject::Files,
-            CheckState::Ok,
-            "all lease files are intact and writable",
-        ));
+        let (state, records) = if has_read_all {
+            (CheckState::Ok, "all completion records are intact")
+        } else {
+            (
+                CheckState::Unknown,
+                "`distlock ls --done` checks the completion records, which took too long here",
+            )
+        };
+        let finding = format!("all lease files are intact and writable, and {records}");
+        checks.push(Check::new(CheckSubject::Files, state, finding));
     }
     checks
+}
+
+/// Reads the completion records until `deadline`. Returns each shard's first error, and whether the time was enough.
+fn check_records(directory: &Directory, deadline: Instant) -> (Vec<StoreError>, bool) {
+    let mut failures = Vec::new();
+    for shard in 0..=u8::MAX {
+        if Instant::now() >= deadline {
+            return (failures, false);
+        }
+        let files = records::files_in(&directory.records(shard));
+        let read = files.and_then(|files| files.iter().try_for_each(|file| records::read(file).map(drop)));
+        failures.extend(read.err());
+    }
+    (failures, true)
 }
 
 fn check_access(directory: &Directory) -> Result<&'static str, StoreError> {

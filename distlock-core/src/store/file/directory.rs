@@ -5,15 +5,17 @@ use std::{
     io::{self, ErrorKind, Read, Write},
     path::{Path, PathBuf},
     sync::{OnceLock, atomic::AtomicU64},
-    time::{Duration, SystemTime},
+    time::{Duration, Instant, SystemTime},
 };
 
 use super::{
+    anchor::Anchor,
     errors,
     format::{MAGIC, VERSION},
     platform,
 };
 use crate::{
+    telemetry::events,
     types::{error::StoreError, key::Key},
     util::{
         sync::Mutex,
@@ -41,6 +43,11 @@ pub(super) struct Directory {
     /// Whether the store is only used to look at locks, and so must not create the directory.
     pub(super) is_observer: bool,
     is_prepared: OnceLock<()>,
+    pub(super) anchor: Anchor,
+    /// For each shard: when the latest successful [test for room](super::records::check_room) began.
+    pub(super) had_room_at: Mutex<HashMap<u8, Instant>>,
+    /// When a [search for expired records](super::recovery) last found none.
+    pub(super) swept_in_vain_at: Mutex<Option<Instant>>,
     /// The highest fencing token that this process has [reserved](super::reservations).
     pub(super) reserved_up_to: AtomicU64,
     /// For each shard that was found with a time in the future: that time, and how far ahead it was.
@@ -58,9 +65,16 @@ impl Directory {
             root,
             is_observer,
             is_prepared: OnceLock::new(),
+            anchor: Anchor::default(),
+            had_room_at: Mutex::default(),
+            swept_in_vain_at: Mutex::default(),
             reserved_up_to: AtomicU64::new(0),
             shards_ahead: Mutex::default(),
         }
+    }
+
+    pub(super) fn version_file(&self) -> PathBuf {
+        self.root.join(VERSION_FILE)
     }
 
     pub(super) fn shard(&self, shard: u8) -> PathBuf {
@@ -110,10 +124,13 @@ impl Directory {
 
     /// Creates the directory if it is missing, and checks its version.
     ///
-    /// Does nothing after the first success. A directory that disappears later had leases that may still be in use,
-    /// so creating it again would admit second holders.
+    /// Creates nothing after the first success. A directory that disappears later had leases that may still be in use,
+    /// so only [`restore`](Self::restore) creates it again.
     pub(super) fn prepare(&self) -> Result<(), StoreError> {
         if self.is_prepared.get().is_some() {
+            if !self.is_observer && self.anchor.is_check_due() && self.root.join(SHARDS).exists() {
+                self.anchor.set(&self.root);
+            }
             return Ok(());
         }
         let has_version = self.check_version()?;
@@ -126,9 +143,27 @@ impl Directory {
         Ok(())
     }
 
+    /// Creates what a cleaner of old files has removed, unless that could admit a second holder beside a live lease.
+    /// Returns whether the directory is complete.
+    pub(super) fn restore(&self) -> bool {
+        let Some(known) = self.anchor.if_restorable(&self.root) else { return false };
+        let had_shards = self.root.join(SHARDS).exists();
+        if platform::create_private_directory(&self.root).is_ok() {
+            let _ = platform::copy_access(&known, &self.root);
+            let _ = self.root.parent().map(platform::sync_directory);
+        }
+        let is_restored = self.check_version().and_then(|has_version| self.create(has_version)).is_ok();
+        if is_restored && !had_shards {
+            let finding = "the lock files were deleted, and have been created again; keep the locks in a directory \
+                           that no cleaner of old files visits";
+            events::unsafe_lock_directory(&self.root.display().to_string(), finding);
+        }
+        is_restored
+    }
+
     /// Checks the directory's version, and returns whether it has one yet.
     pub(super) fn check_version(&self) -> Result<bool, StoreError> {
-        let path = self.root.join(VERSION_FILE);
+        let path = self.version_file();
         match fs::read(&path).map(|text| String::from_utf8_lossy(&text).trim().parse::<u64>()) {
             Ok(Ok(VERSION)) => Ok(true),
             Ok(Ok(version)) if version > VERSION => Err(errors::newer_format(&path, version)),
@@ -157,12 +192,12 @@ impl Directory {
             self.create_subdirectory(&self.root.join(name))?;
         }
         if !has_version {
-            let staged = self.stage(format!("{VERSION}\n").as_bytes())?;
-            staged.sync()?;
-            staged.link_unless_exists(&self.root.join(VERSION_FILE))?;
+            let staged = self.stage(format!("{VERSION}\n").as_bytes())?.sync()?;
+            staged.link_unless_exists(&self.version_file())?;
             sync(&self.root)?;
             self.check_version()?;
         }
+        self.anchor.set(&self.root);
         self.remove_abandoned_files();
         Ok(())
     }
@@ -192,7 +227,7 @@ impl Directory {
         }
         let staged = path.with_file_name(staged_name());
         let created = fs::create_dir(&staged)
-            .and_then(|()| platform::copy_access(&self.root, &staged))
+            .and_then(|()| platform::copy_access(&fs::metadata(&self.root)?, &staged))
             .and_then(|()| platform::rename_directory(&staged, path));
         let Err(error) = created else { return Ok(true) };
         let _ = fs::remove_dir(&staged);
@@ -229,50 +264,66 @@ pub(super) fn sync(directory: &Path) -> Result<(), StoreError> {
     platform::sync_directory(directory).map_err(|error| errors::io("sync", directory, error))
 }
 
-/// A complete file under a temporary name, which is deleted on drop. Nobody can see a file half written this way.
+/// A complete file under a temporary name. Nobody can see a file half written this way.
 pub(super) struct Staged {
-    path: PathBuf,
     file: File,
+    name: StagedName,
 }
+
+/// The name of a [`Staged`] file, which is deleted on drop.
+pub(super) struct StagedName(PathBuf);
 
 impl Staged {
     /// Creates the file in `directory`, with the permissions of `root`.
     pub(super) fn new(directory: &Path, root: &Path, contents: &[u8]) -> Result<Self, StoreError> {
         let path = directory.join(staged_name());
-        let file =
+        let mut file =
             File::create_new(&path).map_err(|error| errors::io("create a file in", directory, error))?;
-        let mut staged = Self { path, file };
-        let written =
-            platform::copy_access(root, &staged.path).and_then(|()| staged.file.write_all(contents));
-        written.map_err(|error| errors::io("write", &staged.path, error))?;
-        Ok(staged)
+        let name = StagedName(path);
+        let written = fs::metadata(root)
+            .and_then(|root| platform::copy_access(&root, &name.0))
+            .and_then(|()| file.write_all(contents));
+        written.map_err(|error| errors::io("write", &name.0, error))?;
+        Ok(Self { file, name })
     }
 
-    pub(super) fn sync(&self) -> Result<(), StoreError> {
-        self.file.sync_all().map_err(|error| errors::io("sync", &self.path, error))
+    /// Syncs the file and closes it, so that any number of files can wait for their names.
+    pub(super) fn sync(self) -> Result<StagedName, StoreError> {
+        self.file.sync_all().map_err(|error| errors::io("sync", &self.name.0, error))?;
+        Ok(self.name)
     }
 
     /// Locks the file, for as long as the returned descriptor is open.
     pub(super) fn lock(&self) -> Result<File, StoreError> {
         let locked = self.file.try_lock().map_err(io::Error::from).and_then(|()| self.file.try_clone());
-        locked.map_err(|error| errors::io("lock", &self.path, error))
+        locked.map_err(|error| errors::io("lock", &self.name.0, error))
     }
 
-    /// Gives the file its name, unless another process was faster. A rename would replace that process's file.
     pub(super) fn link_unless_exists(self, name: &Path) -> Result<(), StoreError> {
-        match fs::hard_link(&self.path, name) {
+        self.name.link_unless_exists(name)
+    }
+
+    pub(super) fn replace(self, name: &Path) -> Result<(), StoreError> {
+        self.name.replace(name)
+    }
+}
+
+impl StagedName {
+    /// Gives the file its name, unless another process was faster. A rename would replace that process's file.
+    fn link_unless_exists(self, name: &Path) -> Result<(), StoreError> {
+        match fs::hard_link(&self.0, name) {
             Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(errors::io("create", name, error)),
             _ => Ok(()),
         }
     }
 
     pub(super) fn replace(self, name: &Path) -> Result<(), StoreError> {
-        fs::rename(&self.path, name).map_err(|error| errors::io("replace", name, error))
+        fs::rename(&self.0, name).map_err(|error| errors::io("replace", name, error))
     }
 }
 
-impl Drop for Staged {
+impl Drop for StagedName {
     fn drop(&mut self) {
-        let _ = fs::remove_file(&self.path);
+        let _ = fs::remove_file(&self.0);
     }
 }

@@ -10,9 +10,8 @@ pub(super) fn io(action: &str, path: &Path, error: io::Error) -> StoreError {
     use io::ErrorKind as Io;
     let (kind, advice) = match error.kind() {
         Io::PermissionDenied => {
-            let owner = path.ancestors().find_map(platform::describe_owner).unwrap_or_default();
-            let advice = "run as the owner of the lock directory, or share the directory through a group";
-            (StoreErrorKind::Refused, format!("; {owner}{advice}"))
+            let owner = path.ancestors().find_map(platform::describe_owner);
+            (StoreErrorKind::Refused, owner.map(|owner| format!("; {owner}")).unwrap_or_default())
         }
         Io::ReadOnlyFilesystem => {
             (StoreErrorKind::Refused, "; put the lock directory on a writable file system".to_owned())
@@ -35,6 +34,62 @@ pub(super) fn io(action: &str, path: &Path, error: io::Error) -> StoreError {
     };
     StoreError::new(kind, format!("failed to {action} `{}`: {error}{advice}", path.display()))
         .with_source(error)
+}
+
+fn io_kind(error: &StoreError) -> Option<io::ErrorKind> {
+    error.cause().map(io::Error::kind)
+}
+
+pub(super) fn is_disk_full(error: &StoreError) -> bool {
+    matches!(io_kind(error), Some(io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
+}
+
+pub(super) fn is_not_found(error: &StoreError) -> bool {
+    io_kind(error) == Some(io::ErrorKind::NotFound)
+}
+
+pub(super) fn is_damaged(error: &StoreError) -> bool {
+    error.kind() == StoreErrorKind::Nonsense
+}
+
+pub(super) fn is_out_of_descriptors(error: &StoreError) -> bool {
+    error.cause().is_some_and(platform::is_out_of_descriptors)
+}
+
+/// Adds the fix to an error about permissions in the lock directory `root`.
+pub(super) fn with_access_advice(error: StoreError, root: &Path) -> StoreError {
+    if io_kind(&error) != Some(io::ErrorKind::PermissionDenied) {
+        return error;
+    }
+    let advice = match root.try_exists() {
+        _ if !cfg!(unix) => "give this user access to the lock directory and everything in it".to_owned(),
+        Ok(true) => format!(
+            "run as the owner of the lock directory, or change its permissions if it only contains locks: for \
+             one user, run `sudo chown -R USER {path} && sudo chmod -R u+rwX {path}`; for several users, {}",
+            how_to_share(root),
+            path = shell_word(root),
+        ),
+        Ok(false) => {
+            format!("create the lock directory with `sudo install -d -m 700 -o USER {}`", shell_word(root))
+        }
+        Err(_) => "let this user enter that directory, or keep the locks elsewhere".to_owned(),
+    };
+    error.with_advice(&advice)
+}
+
+/// The commands are recursive, because each file has copied the directory's permissions when it was created.
+pub(super) fn how_to_share(root: &Path) -> String {
+    format!(
+        "add all users and the directory's owner to one group, and run `sudo chgrp -R GROUP {path} && sudo chmod \
+         -R ug+rwX {path}`",
+        path = shell_word(root)
+    )
+}
+
+/// Quotes a path for a shell. Symbolic links are resolved, because `chown -R` does not follow them.
+fn shell_word(path: &Path) -> String {
+    let resolved = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    format!("'{}'", resolved.to_string_lossy().replace('\'', r"'\''"))
 }
 
 pub(super) fn missing_parent(directory: &Path) -> StoreError {
@@ -82,8 +137,10 @@ pub(super) fn damaged_shard(path: &Path) -> StoreError {
 pub(super) fn damaged_record(path: &Path) -> StoreError {
     damaged(
         path,
-        "so distlock cannot tell whether its work has completed; delete the file to let the work run again",
+        "so distlock cannot tell whether its work has completed; run `distlock forget KEY` or delete the file to \
+         let the work run again",
     )
+    .without_intact_record()
 }
 
 pub(super) fn damaged_version(path: &Path) -> StoreError {
@@ -109,8 +166,8 @@ pub(super) fn newer_format(path: &Path, version: u64) -> StoreError {
 
 pub(super) fn locked(path: &Path, timeout: Duration) -> StoreError {
     let detail = format!(
-        "the file `{}` has been locked for {timeout:?}, probably by a process that was stopped in the middle of \
-         an operation; find that process with `lsof`, and resume or kill it",
+        "the file `{}` has been locked for {timeout:?}, probably by a process that was stopped or forked in the \
+         middle of an operation; find that process with `lsof`, and resume or kill it",
         path.display()
     );
     StoreError::new(StoreErrorKind::TimedOut, detail).unsent()

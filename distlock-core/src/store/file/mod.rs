@@ -5,15 +5,21 @@
 //!
 //! The modules, from the top down:
 //! - [`client`] sends operations to the [`worker`] thread, which also polls for each waiter's [`watch`].
-//! - [`diagnose`] checks the directory, and [`mounts`] finds its file system.
+//! - [`diagnose`] checks the directory, `sharing` its permissions, and [`mounts`] finds its file system.
+//! - [`recovery`] repairs a directory that is full, or that a cleaner has emptied.
 //! - [`state`] is a shard in memory, and [`shard`] is its file.
 //! - [`takeover`] removes the leases of dead processes, whose death [`presence`] proves.
 //! - [`records`] has the completion records, and [`reservations`] protects fencing tokens from a power failure.
-//! - [`directory`] has the layout, and creates files.
+//! - [`directory`] has the layout, and creates files. Its [`anchor`] shows whether it was deleted.
 //! - [`format`](mod@format) has the files' bytes, with their [`owner`] tokens and the times of the [`clock`].
 //! - [`url`], [`errors`] and [`platform`] are self-contained.
 
-use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    path::PathBuf,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use super::{
     Acquired, Capabilities, Diagnosis, DiagnosisFuture, Done, Enqueue, Hint, HintFuture, HolderPages,
@@ -35,6 +41,7 @@ use crate::{
     },
 };
 
+mod anchor;
 mod client;
 mod clock;
 mod diagnose;
@@ -46,8 +53,11 @@ mod owner;
 mod platform;
 mod presence;
 mod records;
+mod recovery;
 mod reservations;
 mod shard;
+#[cfg(unix)]
+mod sharing;
 mod state;
 mod takeover;
 mod url;
@@ -95,8 +105,11 @@ async fn probe(client: Arc<Client>, is_observer: bool) -> Result<(), StoreError>
     let check = move |directory: &Directory| {
         directory.prepare()?;
         if !is_observer {
-            // The file system must have file locks.
-            directory.stage(b"probe")?.lock()?;
+            // The file system must have file locks. A full disk still serves its completion records.
+            match directory.stage(&[]) {
+                Err(error) if errors::is_disk_full(&error) => {}
+                staged => drop(staged?.lock()?),
+            }
         }
         Ok(Scope::of(&directory.root))
     };
@@ -148,9 +161,11 @@ impl FileStore {
         &self,
         key: &Key,
         &owner: &OwnerToken,
+        ttl: Duration,
         fenced: bool,
         acquire: impl FnOnce(&mut Transaction<StoredOwner>, StoredOwner) -> Acquired + Send + 'static,
     ) -> StoreFuture<Acquired> {
+        self.0.directory.anchor.on_request(ttl);
         let acquired = self.execute(key, Access::Write, move |state, key| {
             state.remove_dead_ahead_of(key, (&owner).into())?;
             let acquired = state.with_owner(key, &owner, acquire)?;
@@ -178,20 +193,20 @@ impl FileStore {
         Box::pin(async move {
             let has_changed = change.await?;
             if has_changed {
-                client.run_unlocked_within(limit, move |directory| records::sync(directory, &key)).await?;
+                client.run_sync(limit, move |directory| records::sync(directory, &key)).await?;
             }
             Ok(has_changed)
         })
     }
 
-    /// Lists one shard per page.
+    /// Lists one shard per page. A damaged record fails the list after the last page, so that it hides no other key.
     fn pages(&self, namespace: &str, prefix: &str, has_records: bool) -> HolderPages {
         let (client, filter) = (Arc::clone(&self.0), Arc::new((namespace.to_owned(), prefix.to_owned())));
-        HolderPages::new(Some(0), move |next: Option<u8>| {
+        HolderPages::new((Some(0), None), move |(next, mut damage): (Option<u8>, Option<StoreError>)| {
             let (client, filter, record_filter) =
                 (Arc::clone(&client), Arc::clone(&filter), Arc::clone(&filter));
             Box::pin(async move {
-                let Some(shard) = next else { return Ok(None) };
+                let Some(shard) = next else { return damage.map_or(Ok(None), Err) };
                 let mut page = client
                     .run(shard, Access::Read, move |state| list_leases(state, &filter.0, &filter.1))
                     .await?;
@@ -199,13 +214,14 @@ impl FileStore {
                     let list = move |directory: &Directory| {
                         records::list(directory, shard, &record_filter.0, &record_filter.1)
                     };
-                    let mut found = client.run_unlocked(list).await?;
+                    let (mut found, damaged) = client.run_unlocked(list).await?;
+                    damage = damage.or(damaged);
                     found.retain(|done| {
                         !page.iter().any(|held| held.permit == 0 && held.key == done.holder.key)
                     });
                     page.extend(found.into_iter().map(|done| done.holder));
                 }
-                Ok(Some((page, shard.checked_add(1))))
+                Ok(Some((page, (shard.checked_add(1), damage))))
             })
         })
     }
@@ -242,7 +258,7 @@ impl Store for FileStore {
     }
 
     fn acquire(&self, key: &Key, owner: &OwnerToken, ttl: Duration, fenced: bool) -> StoreFuture<Acquired> {
-        self.acquire_with(key, owner, fenced, move |txn, owner| txn.acquire(owner, ttl, fenced, None))
+        self.acquire_with(key, owner, ttl, fenced, move |txn, owner| txn.acquire(owner, ttl, fenced, None))
     }
 
     fn acquire_or_enqueue(
@@ -254,7 +270,7 @@ impl Store for FileStore {
         enqueue: Enqueue,
     ) -> StoreFuture<Acquired> {
         let waiting_since = clock::from_callers(enqueue.waiting_since);
-        self.acquire_with(key, owner, fenced, move |txn, owner| {
+        self.acquire_with(key, owner, ttl, fenced, move |txn, owner| {
             let acquired = txn.acquire_or_enqueue(Request { owner, ttl, fenced, waiting_since });
             // A watch only reads, so the request itself makes these two changes.
             txn.entry.queue.acknowledge(&owner);
@@ -302,7 +318,7 @@ impl Store for FileStore {
             let prepare =
                 move |directory: &Directory| records::Prepared::new(directory, &record_key, &record);
             // A retry would start the sync again, so a slow disk gets as long as the lease lasts.
-            let prepared = store.0.run_unlocked_within(ttl, prepare).await?;
+            let prepared = store.0.run_sync(ttl, prepare).await?;
             let publish = store.execute(&key, Access::Write, move |state, key| {
                 if !state.with_owner(key, &owner, |txn, owner| txn.renew_for_completion(owner, ttl))? {
                     return Ok(false);
@@ -314,8 +330,23 @@ impl Store for FileStore {
         self.then_sync(key, ttl, Box::pin(publish))
     }
 
+    /// A call with `once` reads the record between its grant and its work. That read fails if no record could be stored
+    /// afterwards, because every later call would repeat the work.
     fn done(&self, key: &Key) -> StoreFuture<Option<Done>> {
-        self.execute(key, Access::Read, |state, key| records::get(state.directory, key))
+        let read = self.execute(key, Access::Read, |state, key| {
+            let is_held = state.with_key(key, |txn| !txn.entry.leases.is_empty())?;
+            Ok((records::get(state.directory, key)?, is_held))
+        });
+        let (client, shard) = (Arc::clone(&self.0), shard_of(key));
+        Box::pin(async move {
+            let (done, is_held) = read.await?;
+            if done.is_none() && is_held && !client.directory.is_observer {
+                let requested = Instant::now();
+                let check = move |directory: &Directory| records::check_room(directory, shard, requested);
+                client.run_unlocked(check).await.map_err(StoreError::without_intact_record)?;
+            }
+            Ok(done)
+        })
     }
 
     fn forget(&self, key: &Key, record: HolderId) -> StoreFuture<bool> {

@@ -25,27 +25,55 @@ const REMOTE: [&str; 16] = [
     "virtiofs",
 ];
 
-/// Returns the type of the file system that has this canonical path, such as `ext4`, if the system reports it.
-pub(super) fn file_system_of(path: &Path) -> Option<String> {
-    if let Some(Component::Prefix(prefix)) = path.components().next() {
-        return matches!(prefix.kind(), Prefix::UNC(..) | Prefix::VerbatimUNC(..)).then(|| "smb".to_owned());
-    }
-    let mounts = fs::read("/proc/self/mounts").ok()?;
-    find(&String::from_utf8_lossy(&mounts), path).map(str::to_owned)
+/// The mount that has a directory.
+pub(super) struct Mount {
+    /// The type, such as `ext4`.
+    pub(super) file_system: String,
+    /// Whether systemd has mounted it for one service with `PrivateTmp`.
+    is_private_tmp: bool,
 }
 
-fn find<'a>(mounts: &'a str, path: &Path) -> Option<&'a str> {
-    let candidates = mounts.lines().filter_map(|line| {
-        let mut fields = line.split(' ').skip(1);
-        let mount_point = fields.next()?.replace(r"\040", " ").replace(r"\134", r"\");
-        path.starts_with(&mount_point).then_some((mount_point.len(), fields.next()?))
-    });
-    // Of several mounts at one place, this returns the last, which hides the others.
-    candidates.max_by_key(|(depth, _)| *depth).map(|(_, file_system)| file_system)
+impl Mount {
+    /// Returns the mount that has this canonical path, if the system reports it.
+    pub(super) fn of(path: &Path) -> Option<Self> {
+        if let Some(Component::Prefix(prefix)) = path.components().next() {
+            return matches!(prefix.kind(), Prefix::UNC(..) | Prefix::VerbatimUNC(..))
+                .then(|| Self { file_system: "smb".to_owned(), is_private_tmp: false });
+        }
+        Self::find(&String::from_utf8_lossy(&fs::read("/proc/self/mountinfo").ok()?), path)
+    }
+
+    fn find(mountinfo: &str, path: &Path) -> Option<Self> {
+        let candidates = mountinfo.lines().filter_map(|line| {
+            let mut fields = line.split(' ').skip(3);
+            let is_private_tmp = fields.next()?.contains("/systemd-private-");
+            let mount_point = fields.next()?.replace(r"\040", " ").replace(r"\134", r"\");
+            let file_system = fields.skip_while(|field| *field != "-").nth(1)?.to_owned();
+            path.starts_with(&mount_point)
+                .then_some((mount_point.len(), Self { file_system, is_private_tmp }))
+        });
+        // Of several mounts at one place, this returns the last, which hides the others.
+        candidates.max_by_key(|(depth, _)| *depth).map(|(_, mount)| mount)
+    }
+
+    /// Explains why the mount may not give mutual exclusion, if there is a reason.
+    pub(super) fn risk(&self) -> Option<String> {
+        if self.is_private_tmp {
+            let risk = "the directory is private to this systemd service (PrivateTmp), so its locks do not exclude \
+                        other processes that use the same path; use a directory outside /tmp and /var/tmp";
+            return Some(risk.to_owned());
+        }
+        risk_of(&self.file_system)
+    }
+}
+
+/// Returns whether a service with `PrivateTmp` has another directory at this path.
+pub(super) fn is_temporary(path: &Path) -> bool {
+    ["/tmp", "/var/tmp"].iter().any(|temporary| path.starts_with(temporary))
 }
 
 /// Explains why a file system may not give mutual exclusion, if there is a reason.
-pub(super) fn risk_of(file_system: &str) -> Option<String> {
+fn risk_of(file_system: &str) -> Option<String> {
     if ["overlay", "aufs", "fuse.fuse-overlayfs"].contains(&file_system) {
         Some(format!(
             "the directory is on a container's private file system ({file_system}), so its locks do not exclude \
@@ -69,11 +97,11 @@ pub(super) fn is_in_memory(file_system: &str) -> bool {
 mod tests {
     use super::*;
 
-    const MOUNTS: &str = "overlay / overlay rw,lowerdir=/a 0 0\n\
-                          /dev/sda1 /data ext4 rw 0 0\n\
-                          systemd-1 /data/my\\040share autofs rw 0 0\n\
-                          nas:/export /data/my\\040share nfs4 rw 0 0\n\
-                          grpcfuse /host fuse.grpcfuse rw 0 0\n";
+    const MOUNTS: &str = "1 0 0:30 / / rw - overlay overlay rw,lowerdir=/a\n\
+                          2 1 8:1 / /data rw shared:1 - ext4 /dev/sda1 rw\n\
+                          3 2 0:31 / /data/my\\040share rw shared:2 master:1 - autofs systemd-1 rw\n\
+                          4 3 0:32 / /data/my\\040share rw - nfs4 nas:/export rw\n\
+                          5 1 0:33 / /host rw - fuse.grpcfuse grpcfuse rw\n";
 
     #[test]
     fn overlay_and_network_file_systems_are_risks() {
@@ -83,8 +111,9 @@ mod tests {
             ("/data/my share/locks", "nfs4", Some("two processes may hold the same lock")),
             ("/host", "fuse.grpcfuse", Some("two processes may hold the same lock")),
         ] {
-            assert_eq!(find(MOUNTS, Path::new(path)), Some(file_system));
-            let found = risk_of(file_system);
+            let mount = Mount::find(MOUNTS, Path::new(path)).unwrap();
+            assert_eq!(mount.file_system, file_system);
+            let found = mount.risk();
             assert_eq!(found.is_some(), risk.is_some(), "{path}");
             assert!(found.unwrap_or_default().contains(risk.unwrap_or_default()), "{path}");
         }

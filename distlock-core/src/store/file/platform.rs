@@ -11,13 +11,13 @@ use uuid::Uuid;
 
 #[cfg(not(unix))]
 pub(super) use other::{
-    copy_access, create_private_directory, describe_owner, inode, is_world_writable, may_have_name,
-    sync_directory,
+    copy_access, create_private_directory, deleted_at, describe_owner, inode, is_out_of_descriptors,
+    is_same_file, is_world_writable, may_have_name, spare_descriptor, sync_directory,
 };
 #[cfg(unix)]
 pub(super) use unix::{
-    copy_access, create_private_directory, describe_owner, inode, is_world_writable, may_have_name,
-    sync_directory,
+    copy_access, create_private_directory, deleted_at, describe_owner, inode, is_out_of_descriptors,
+    is_same_file, is_world_writable, may_have_name, spare_descriptor, sync_directory,
 };
 
 /// Returns the random ID that Linux generates at each boot, or the nil UUID on other systems.
@@ -68,24 +68,41 @@ pub(super) fn rename_directory(from: &Path, to: &Path) -> io::Result<()> {
 #[cfg(unix)]
 mod unix {
     use std::{
-        fs::{self, File},
+        fs::{self, File, Metadata},
         io,
         os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, fchown},
         path::Path,
+        time::{Duration, SystemTime, UNIX_EPOCH},
     };
 
+    const STICKY: u32 = 0o1000;
+
+    /// Creates a directory with mode 700. If root creates it, it goes to the owner of its parent, unless the parent is
+    /// for everybody, like `/tmp`. Otherwise a first run under `sudo` would lock that owner out.
     pub(in crate::store::file) fn create_private_directory(path: &Path) -> io::Result<()> {
-        fs::DirBuilder::new().mode(0o700).create(path)
+        fs::DirBuilder::new().mode(0o700).create(path)?;
+        if let Some(Ok(parent)) = path.parent().map(fs::metadata)
+            && parent.mode() & STICKY == 0
+            && let Ok((directory, _)) = open_created(path)
+        {
+            let _ = fchown(directory, Some(parent.uid()), Some(parent.gid()));
+        }
+        Ok(())
+    }
+
+    /// Opens what this process has just created. Root must not give away the target of a link.
+    fn open_created(path: &Path) -> io::Result<(File, Metadata)> {
+        let file = File::open(path)?;
+        let opened = file.metadata()?;
+        if !is_same_file(&opened, &fs::symlink_metadata(path)?) {
+            return Err(io::Error::other("another process has replaced it"));
+        }
+        Ok((file, opened))
     }
 
     /// Gives a new file or directory the permissions and the owner of the lock directory, whatever the umask is.
-    pub(in crate::store::file) fn copy_access(root: &Path, path: &Path) -> io::Result<()> {
-        let (root, file) = (fs::metadata(root)?, File::open(path)?);
-        let (opened, named) = (file.metadata()?, fs::symlink_metadata(path)?);
-        if (opened.dev(), opened.ino()) != (named.dev(), named.ino()) {
-            // Root must not give away the target of a link.
-            return Err(io::Error::other("another process has replaced it"));
-        }
+    pub(in crate::store::file) fn copy_access(root: &Metadata, path: &Path) -> io::Result<()> {
+        let (file, opened) = open_created(path)?;
         // Only root may change the owner. Without this, one `sudo distlock run` would lock the owner out.
         let _ = fchown(&file, Some(root.uid()), Some(root.gid()))
             .or_else(|_| fchown(&file, None, Some(root.gid())));
@@ -94,11 +111,33 @@ mod unix {
         file.set_permissions(fs::Permissions::from_mode(root.mode() & mask))
     }
 
-    /// Describes who owns an existing file, as the start of a sentence.
+    /// Describes who owns an existing file.
     pub(in crate::store::file) fn describe_owner(path: &Path) -> Option<String> {
         let metadata = fs::metadata(path).ok()?;
         let (user, group, mode) = (metadata.uid(), metadata.gid(), metadata.mode() & 0o7777);
-        Some(format!("`{}` belongs to user {user} and group {group} with mode {mode:o}, so ", path.display()))
+        Some(format!("`{}` belongs to user {user} and group {group} with mode {mode:o}", path.display()))
+    }
+
+    pub(in crate::store::file) fn is_same_file(one: &Metadata, other: &Metadata) -> bool {
+        (one.dev(), one.ino()) == (other.dev(), other.ino())
+    }
+
+    /// Returns when an open directory was deleted, or `None` if it may only have been moved or unmounted.
+    pub(in crate::store::file) fn deleted_at(directory: &Metadata) -> Option<SystemTime> {
+        let changed =
+            Duration::new(directory.ctime().try_into().ok()?, directory.ctime_nsec().try_into().ok()?);
+        UNIX_EPOCH.checked_add(changed).filter(|_| directory.nlink() == 0)
+    }
+
+    pub(in crate::store::file) fn spare_descriptor() -> Option<File> {
+        File::open("/dev/null").ok()
+    }
+
+    pub(in crate::store::file) fn is_out_of_descriptors(error: &io::Error) -> bool {
+        // Every Unix has these numbers.
+        const ENFILE: i32 = 23;
+        const EMFILE: i32 = 24;
+        matches!(error.raw_os_error(), Some(ENFILE | EMFILE))
     }
 
     pub(in crate::store::file) fn inode(file: &File) -> Option<u64> {
@@ -123,18 +162,35 @@ mod unix {
 #[cfg(not(unix))]
 #[allow(clippy::unnecessary_wraps, reason = "the signatures are those of Unix")]
 mod other {
-    use std::{fs, io, path::Path};
+    use std::{fs, io, path::Path, time::SystemTime};
 
     pub(in crate::store::file) fn create_private_directory(path: &Path) -> io::Result<()> {
         fs::create_dir(path)
     }
 
-    pub(in crate::store::file) fn copy_access(_root: &Path, _path: &Path) -> io::Result<()> {
+    pub(in crate::store::file) fn copy_access(_root: &fs::Metadata, _path: &Path) -> io::Result<()> {
         Ok(())
     }
 
     pub(in crate::store::file) fn describe_owner(_path: &Path) -> Option<String> {
         None
+    }
+
+    pub(in crate::store::file) fn is_same_file(_one: &fs::Metadata, _other: &fs::Metadata) -> bool {
+        false
+    }
+
+    pub(in crate::store::file) fn deleted_at(_directory: &fs::Metadata) -> Option<SystemTime> {
+        None
+    }
+
+    /// Windows has no limit that a program is likely to reach.
+    pub(in crate::store::file) fn spare_descriptor() -> Option<fs::File> {
+        None
+    }
+
+    pub(in crate::store::file) fn is_out_of_descriptors(_error: &io::Error) -> bool {
+        false
     }
 
     /// std has no stable way to identify a file on Windows.

@@ -7,11 +7,12 @@ use std::{
     fs,
     io::ErrorKind,
     path::{Path, PathBuf},
+    time::Instant,
 };
 
 use super::{
     clock,
-    directory::{self, Directory, Staged, shard_of},
+    directory::{self, Directory, StagedName, shard_of},
     errors,
     format::{self, Invalid},
     owner::StoredOwner,
@@ -26,9 +27,18 @@ use crate::{
 const SWEEP_EVERY: usize = 8;
 const SWEEP_SAMPLE: usize = 64;
 
+/// Each new record checks a folder with up to this many records, so that a small disk does not fill with expired ones.
+const SMALL_FOLDER: usize = 8;
+
+/// The file with which [`check_room`] tests a folder. All processes use one name, so killed ones leave at most one file.
+const PROBE_NAME: &str = "probe";
+
+/// One block, because some file systems keep smaller files in their metadata.
+const PROBE: [u8; 4096] = [0; _];
+
 /// A synced record that is not visible yet.
 pub(super) struct Prepared {
-    staged: Staged,
+    staged: StagedName,
     name: PathBuf,
     /// Expired records of the same shard.
     expired: Vec<PathBuf>,
@@ -43,9 +53,10 @@ impl Prepared {
     ) -> Result<Self, StoreError> {
         directory.prepare()?;
         let folder = directory.prepare_records(shard_of(key))?;
-        let staged = directory.stage(&format::encode_record(key.as_str(), record))?;
-        staged.sync()?;
-        let candidates = if fastrand::usize(..SWEEP_EVERY) == 0 { files_in(&folder)? } else { Vec::new() };
+        let staged = directory.stage(&format::encode_record(key.as_str(), record))?.sync()?;
+        let is_small = || fs::read_dir(&folder).is_ok_and(|mut files| files.nth(SMALL_FOLDER).is_none());
+        let must_sweep = fastrand::usize(..SWEEP_EVERY) == 0 || is_small();
+        let candidates = if must_sweep { files_in(&folder)? } else { Vec::new() };
         let mut expired = fastrand::choose_multiple(candidates, SWEEP_SAMPLE);
         expired.retain(|path| is_expired(path));
         Ok(Self { staged, name: directory.record(key), expired })
@@ -53,12 +64,28 @@ impl Prepared {
 
     /// Makes the record visible. The caller must have locked the shard, and must [`sync`] afterwards.
     pub(super) fn publish(self) -> Result<(), StoreError> {
-        // Check again, because a record may have been replaced before the shard was locked.
-        for path in self.expired.iter().filter(|path| is_expired(path)) {
-            let _ = fs::remove_file(path);
-        }
+        remove_expired(&self.expired);
         self.staged.replace(&self.name)
     }
+}
+
+/// Fails if a record of this shard could not be stored, as on a full disk. A test that began after `requested` counts,
+/// so concurrent calls share the cost.
+pub(super) fn check_room(directory: &Directory, shard: u8, requested: Instant) -> Result<(), StoreError> {
+    if directory.had_room_at.lock().get(&shard).is_some_and(|&at| at > requested) {
+        return Ok(());
+    }
+    let (began, probe) = (Instant::now(), directory.prepare_records(shard)?.join(PROBE_NAME));
+    directory.stage(&PROBE)?.replace(&probe)?;
+    let _ = fs::remove_file(probe);
+    directory.had_room_at.lock().insert(shard, began);
+    Ok(())
+}
+
+/// Deletes those of the records that have expired, and returns their number. The caller must have locked the shard,
+/// because a record may be replaced at any other time.
+pub(super) fn remove_expired(records: &[PathBuf]) -> usize {
+    records.iter().filter(|path| is_expired(path) && fs::remove_file(path).is_ok()).count()
 }
 
 /// Makes the latest change to the key's record survive a power failure.
@@ -74,7 +101,11 @@ pub(super) fn get(directory: &Directory, key: &Key) -> Result<Option<Done>, Stor
 
 /// Deletes the key's record if it has this id, and returns whether it did. The caller must have locked the shard.
 pub(super) fn forget(directory: &Directory, key: &Key, id: HolderId) -> Result<bool, StoreError> {
-    if get(directory, key)?.and_then(|done| done.holder.id()) != Some(id) {
+    let stored = match get(directory, key) {
+        Err(error) if errors::is_damaged(&error) => Some(HolderId::OF_DAMAGED_RECORD),
+        done => done?.and_then(|done| done.holder.id()),
+    };
+    if stored != Some(id) {
         return Ok(false);
     }
     let path = directory.record(key);
@@ -82,15 +113,23 @@ pub(super) fn forget(directory: &Directory, key: &Key, id: HolderId) -> Result<b
 }
 
 /// Returns the records of a shard's keys that are in `namespace` and start with `prefix`, without their results.
+/// A damaged record is skipped, and its error is returned along with the others.
 pub(super) fn list(
     directory: &Directory,
     shard: u8,
     namespace: &str,
     prefix: &str,
-) -> Result<Vec<Done>, StoreError> {
-    let (mut found, now) = (Vec::new(), clock::now());
+) -> Result<(Vec<Done>, Option<StoreError>), StoreError> {
+    let (mut found, mut damage, now) = (Vec::new(), None, clock::now());
     for path in files_in(&directory.records(shard))? {
-        if let Some((key, record)) = read(&path)?
+        let stored = match read(&path) {
+            Err(error) if errors::is_damaged(&error) => {
+                damage = Some(error);
+                continue;
+            }
+            stored => stored?,
+        };
+        if let Some((key, record)) = stored
             && let Some(key) = Key::from_store_key(namespace, &key)
             && key.name().starts_with(prefix)
             && record.until > now
@@ -98,11 +137,11 @@ pub(super) fn list(
             found.push(DoneRecord { result: String::new(), ..record }.to_done(&key, now));
         }
     }
-    Ok(found)
+    Ok((found, damage))
 }
 
 /// Returns the files whose names are SHA-1 hashes, and so skips those that an editor or a file manager has left.
-fn files_in(folder: &Path) -> Result<Vec<PathBuf>, StoreError> {
+pub(super) fn files_in(folder: &Path) -> Result<Vec<PathBuf>, StoreError> {
     match fs::read_dir(folder).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
         Ok(files) => {
             Ok(files.iter().filter(|file| file.file_name().len() == 40).map(fs::DirEntry::path).collect())
@@ -112,12 +151,12 @@ fn files_in(folder: &Path) -> Result<Vec<PathBuf>, StoreError> {
     }
 }
 
-fn is_expired(path: &Path) -> bool {
+pub(super) fn is_expired(path: &Path) -> bool {
     matches!(read(path), Ok(Some((_, record))) if record.until <= clock::now())
 }
 
 /// Returns a file's full key and its record, which may have expired.
-fn read(path: &Path) -> Result<Option<(String, DoneRecord<StoredOwner>)>, StoreError> {
+pub(super) fn read(path: &Path) -> Result<Option<(String, DoneRecord<StoredOwner>)>, StoreError> {
     match fs::read(path).map(|file| format::decode_record(&file)) {
         Ok(Ok(record)) => Ok(Some(record)),
         Ok(Err(Invalid::Damaged)) => Err(errors::damaged_record(path)),

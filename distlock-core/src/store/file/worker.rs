@@ -5,6 +5,7 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
+    fs::File,
     io, mem,
     sync::{
         Arc,
@@ -18,9 +19,9 @@ use tokio::sync::oneshot;
 
 use super::{
     directory::Directory,
-    errors,
+    errors, platform,
     presence::Presence,
-    reservations,
+    recovery, reservations,
     shard::{Access, Contents, Shard},
     state::{Queued, State},
     watch::Watch,
@@ -87,6 +88,8 @@ pub(super) struct Worker {
     timeout: Duration,
     /// The lowest fencing token of this boot. Read on first use.
     floor: Option<u64>,
+    /// Closed to open a shard when the program has used up its descriptors, so that its leases are still renewed.
+    spare: Option<File>,
     backlogs: BTreeMap<u8, Backlog>,
     watches: Vec<Watch>,
 }
@@ -106,6 +109,7 @@ impl Worker {
             presence,
             timeout,
             floor: None,
+            spare: platform::spare_descriptor(),
             backlogs: BTreeMap::new(),
             watches: Vec::new(),
         };
@@ -148,7 +152,7 @@ impl Worker {
         for (number, mut backlog) in mem::take(&mut self.backlogs) {
             let began = Instant::now();
             if backlog.due_at <= began && !backlog.jobs.is_empty() {
-                match self.run_batch(number, &mut backlog.jobs) {
+                match self.run_with_repairs(number, &mut backlog.jobs) {
                     Ok(()) if !backlog.jobs.is_empty() => self.schedule_retry(number, &mut backlog),
                     Ok(()) if began.elapsed() > YIELD_FOR => backlog.due_at = Instant::now() + YIELD_FOR,
                     Ok(()) => {}
@@ -170,6 +174,17 @@ impl Worker {
         }
         backlog.due_at = now + backlog.lock_delay;
         backlog.lock_delay = (backlog.lock_delay * 2).min(MAX_LOCK_DELAY);
+    }
+
+    /// Runs a batch, and repeats it if the reason for its failure can be removed.
+    fn run_with_repairs(&mut self, number: u8, jobs: &mut VecDeque<Job>) -> Result<(), StoreError> {
+        let directory = Arc::clone(&self.directory);
+        let mut result = recovery::with_repair(&directory, || self.run_batch(number, jobs));
+        if result.as_ref().is_err_and(errors::is_out_of_descriptors) && self.spare.take().is_some() {
+            result = self.run_batch(number, jobs);
+        }
+        self.spare = self.spare.take().or_else(platform::spare_descriptor);
+        result
     }
 
     /// Runs and removes all `jobs`. Leaves them if another process has locked the shard, and after an error.
@@ -194,13 +209,20 @@ impl Worker {
         let has_token = |new: &Contents| new.fence > old.fence.max(floor);
         let written = match new.map(|new| (has_token(&new), new)) {
             // The acquire has normally reserved its token already, unless the counter is ahead of the clock.
-            Some((true, new)) => reservations::cover(directory, new.fence).and_then(|()| shard.write(&new)),
+            Some((true, new)) => {
+                reservations::cover(directory, new.fence).and_then(move |()| shard.write(&new))
+            }
             Some((false, new)) if new.body != old.body || old.is_shifted => shard.write(&new),
             _ => {
                 drop(shard);
                 Ok(())
             }
         };
+        // A caller that gets its reply could take the shard's descriptor.
+        self.spare = self.spare.take().or_else(platform::spare_descriptor);
+        if let Err(error) = &written {
+            recovery::repair(directory, error);
+        }
         for reply in replies {
             // A completion record may have been stored although the shard was not.
             reply(written.clone().map_err(StoreError::after_unknown_outcome));

@@ -36,6 +36,8 @@ pub struct StoreError {
     retry_window: Duration,
     /// What the server denied, if a denial caused the error.
     denial: Option<Denial>,
+    /// Whether [`Store::done`](crate::Store::done) has failed although it could tell that the key has no intact record.
+    has_no_intact_record: bool,
 }
 
 impl fmt::Display for StoreError {
@@ -197,6 +199,7 @@ impl StoreError {
             outcome_unknown: matches!(kind, Disconnected | TimedOut | Nonsense),
             retry_window: Duration::ZERO,
             denial: None,
+            has_no_intact_record: false,
         }
     }
 
@@ -243,6 +246,22 @@ impl StoreError {
     /// Records that the command was never sent, so its outcome is known.
     pub(crate) fn unsent(mut self) -> Self {
         self.outcome_unknown = false;
+        self
+    }
+
+    /// Marks a failed completion check whose key has a damaged record, or none.
+    pub(crate) fn without_intact_record(mut self) -> Self {
+        self.has_no_intact_record = true;
+        self
+    }
+
+    pub(crate) fn has_no_intact_record(&self) -> bool {
+        self.has_no_intact_record
+    }
+
+    /// Appends to the message.
+    pub(crate) fn with_advice(mut self, advice: &str) -> Self {
+        self.detail = format!("{}; {advice}", self.detail);
         self
     }
 

@@ -1,0 +1,79 @@
+//! A lock directory that is emptied, deleted, moved or unmounted while a process uses it.
+
+use std::{
+    fs,
+    os::unix::fs::MetadataExt,
+    time::{Duration, Instant},
+};
+
+use distlock::{CheckState, CheckSubject, LockError, OwnerToken, Store, StoreErrorKind};
+use test_support::{TempDir, eventually};
+
+use super::{LONG, TIMEOUT, assert_store_error, child, connect, key, open};
+
+const SHORT: Duration = Duration::from_millis(200);
+
+#[tokio::test]
+async fn an_idle_process_continues_after_a_cleaner_has_emptied_the_directory() {
+    let directory = TempDir::new();
+    let locks = connect(&directory).await;
+    for request in [locks.lock("k"), locks.lock("k"), locks.lock("k").fenced()] {
+        request.clone().once(LONG).acquire().await.unwrap().release().await.unwrap();
+        let again = request.once(LONG).acquire().await;
+        assert!(matches!(again, Err(LockError::AlreadyDone { .. })), "{again:?}");
+        assert!(directory.locks().join("distlock-version").exists());
+        child::shell(&directory.locks(), "find . -mindepth 1 -delete");
+    }
+}
+
+#[tokio::test]
+async fn a_deleted_directory_comes_back_with_its_permissions_once_its_leases_have_expired() {
+    let directory = TempDir::new();
+    child::shell(directory.path(), "mkdir -m 770 locks");
+    let store = open(&directory);
+    let acquire = || store.acquire(&key("k"), &OwnerToken::random(), SHORT, false);
+    acquire().await.unwrap();
+    let before = Instant::now();
+    fs::remove_dir_all(directory.locks()).unwrap();
+    eventually(TIMEOUT, async || acquire().await.is_ok()).await;
+    // The kernel's timestamps are a little behind.
+    assert!(before.elapsed() > SHORT / 2);
+    assert_eq!(fs::metadata(directory.locks()).unwrap().mode() & 0o777, 0o770);
+}
+
+#[tokio::test]
+async fn a_directory_that_is_unmounted_or_moved_is_not_created_again() {
+    if !child::has_own_mounts("cleaners::a_directory_that_is_unmounted_or_moved_is_not_created_again") {
+        return;
+    }
+    for (setup, change) in [
+        ("mkdir locks; mount -t tmpfs -o mode=700 tmpfs locks", "umount --lazy locks"),
+        ("mkdir locks", "mv locks elsewhere"),
+        ("mkdir old new; ln -s old locks", "rm locks; ln -s new locks"),
+    ] {
+        let directory = TempDir::new();
+        child::shell(directory.path(), setup);
+        let (holder, store) = (connect(&directory).await, open(&directory));
+        let _held = holder.lock("k").acquire().await.unwrap();
+        // With this TTL, a deleted directory would be created again at once.
+        let acquire = || store.acquire(&key("k"), &OwnerToken::random(), Duration::ZERO, false);
+        acquire().await.unwrap();
+        child::shell(directory.path(), change);
+        assert!(acquire().await.is_err(), "{change}");
+        let error = holder.lock("other").acquire().await.unwrap_err();
+        assert_store_error(&error, StoreErrorKind::Unavailable, "deleted or unmounted");
+    }
+}
+
+#[tokio::test]
+async fn a_diagnosis_finds_a_private_tmp() {
+    if !child::has_own_mounts("cleaners::a_diagnosis_finds_a_private_tmp") {
+        return;
+    }
+    let (directory, private) = (TempDir::new(), "systemd-private-0a1b-shop.service-XyZ/tmp");
+    child::shell(directory.path(), &format!("mkdir -p locks {private}; mount --bind {private} locks"));
+    let diagnosis = connect(&directory).await.diagnose().await;
+    child::shell(directory.path(), "umount --lazy locks");
+    let check = diagnosis.servers[0].check(CheckSubject::FileSystem).unwrap();
+    assert!(check.state == CheckState::Weak && check.finding.contains("(PrivateTmp)"), "{check:?}");
+}

@@ -1,0 +1,50 @@
+//! A process that may only open a few files.
+
+use std::{fs::File, future::ready, iter};
+
+use distlock::{OwnerToken, Store};
+use futures_util::{FutureExt, future::try_join_all};
+use test_support::TempDir;
+use tokio::task::unconstrained;
+
+use super::{LONG, child, key, open};
+
+#[tokio::test]
+async fn a_burst_of_completions_needs_few_descriptors() {
+    if !child::has_few_descriptors("descriptors::a_burst_of_completions_needs_few_descriptors") {
+        return;
+    }
+    let directory = TempDir::new();
+    let (store, owner) = (open(&directory), OwnerToken::random());
+    let keys: Vec<_> = (0..400).map(|number| key(&number.to_string())).collect();
+    try_join_all(keys.iter().map(|key| store.acquire(key, &owner, LONG, false))).await.unwrap();
+    // Each completion stages its record, and then stalls because nothing polls it.
+    let mut completions: Vec<_> =
+        keys.iter().map(|key| store.mark_done(key, &owner, LONG, LONG, "")).collect();
+    for completion in &mut completions {
+        if let Some(result) = completion.now_or_never() {
+            *completion = Box::pin(ready(result));
+        }
+    }
+    assert!(store.mark_done(&keys[0], &owner, LONG, LONG, "").await.unwrap());
+    assert!(unconstrained(try_join_all(completions)).await.unwrap().into_iter().all(|is_stored| is_stored));
+}
+
+#[tokio::test]
+async fn a_lease_is_renewed_and_released_while_the_program_has_no_descriptors() {
+    if !child::has_few_descriptors(
+        "descriptors::a_lease_is_renewed_and_released_while_the_program_has_no_descriptors",
+    ) {
+        return;
+    }
+    let directory = TempDir::new();
+    let (store, key, owner) = (open(&directory), key("k"), OwnerToken::random());
+    store.acquire(&key, &owner, LONG, false).await.unwrap();
+    let mut files = Vec::new();
+    for _ in 0..3 {
+        files.extend(iter::from_fn(|| File::open("/dev/null").ok()));
+        assert!(store.renew(&key, &owner, LONG).await.unwrap());
+    }
+    assert!(store.release(&key, &owner).await.unwrap());
+    assert!(!files.is_empty());
+}
