@@ -1,13 +1,17 @@
 //! A process that may only open a few files.
 
-use std::{fs::File, future::ready, iter};
+use std::{
+    fs::{self, File},
+    future::ready,
+    iter,
+};
 
 use distlock::{OwnerToken, Store};
 use futures_util::{FutureExt, future::try_join_all};
-use test_support::TempDir;
+use test_support::{TempDir, eventually};
 use tokio::task::unconstrained;
 
-use super::{LONG, child, key, open};
+use super::{LONG, TIMEOUT, child, key, open};
 
 #[tokio::test]
 async fn a_burst_of_completions_needs_few_descriptors() {
@@ -26,7 +30,13 @@ async fn a_burst_of_completions_needs_few_descriptors() {
             *completion = Box::pin(ready(result));
         }
     }
-    assert!(store.mark_done(&keys[0], &owner, LONG, LONG, "").await.unwrap());
+    let files_in = |folder| fs::read_dir(folder).unwrap().map(|file| file.unwrap().path());
+    eventually(TIMEOUT, async || {
+        let published = files_in(directory.locks().join("records")).filter(|path| path.extension().is_none());
+        published.flat_map(files_in).count() + files_in(directory.locks().join("staging")).count()
+            == keys.len()
+    })
+    .await;
     assert!(unconstrained(try_join_all(completions)).await.unwrap().into_iter().all(|is_stored| is_stored));
 }
 

@@ -4,8 +4,9 @@ use std::{fs, time::Duration};
 
 use distlock::{LockError, LockManager, OwnerToken, Store, StoreErrorKind};
 use test_support::TempDir;
+use tokio::time::timeout;
 
-use super::{LONG, assert_store_error, child, connect, key, open};
+use super::{LONG, TIMEOUT, assert_store_error, child, connect, key, open};
 
 /// A lock directory on its own file system.
 struct Disk(TempDir);
@@ -36,7 +37,8 @@ impl Drop for Disk {
 const LIMITS: [&str; 2] = ["size=1m", "nr_inodes=200"];
 
 async fn run_once(locks: &LockManager, name: &str) -> Result<(), LockError> {
-    locks.lock(name).once(LONG).acquire().await?.release().await
+    // A record that cannot be stored is retried for a whole TTL.
+    timeout(TIMEOUT, locks.lock(name).once(LONG).acquire().await?.release()).await.unwrap()
 }
 
 #[tokio::test]

@@ -51,6 +51,19 @@ async fn run_who_ls_and_break_share_the_directory() {
 }
 
 #[tokio::test]
+async fn a_damaged_record_hides_no_other_from_ls_and_forget_removes_it() {
+    let directory = TempDir::new();
+    call(&directory, "run damaged --once 1h -- true").await;
+    let first_in = |folder| fs::read_dir(folder).unwrap().next().unwrap().unwrap().path();
+    fs::write(first_in(first_in(directory.locks().join("records"))), "").unwrap();
+    call(&directory, "run intact --once 1h -- true").await;
+    let listed = call(&directory, "ls --done").await;
+    assert!(listed.stdout.contains("intact") && listed.stderr.contains("is damaged"), "{}", listed.stderr);
+    assert_eq!(call(&directory, "forget damaged").await.status, 0);
+    assert_eq!(call(&directory, "ls --done").await.status, 0);
+}
+
+#[tokio::test]
 async fn a_job_runs_once_until_it_is_forgotten() {
     let directory = TempDir::new();
     let run = async || call(&directory, "run nightly --once 1h -- echo ran").await.stdout;
