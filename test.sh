@@ -224,15 +224,19 @@ on_versions() {
 
 # build_old COMMIT CARGO_ARGUMENTS..
 # Builds today's programs of tests/crates/upgrade with the distlock of that commit, into target/upgrade/COMMIT/bin.
-# If that commit has the PostgreSQL soak, today's soak worker is built too.
+# If that commit has the PostgreSQL soak or the file soak, today's worker of that soak is built too.
 build_old() {
-    local commit=$1 crate=tests/crates/upgrade soak=tests/postgres_soak
+    local commit=$1 crate=tests/crates/upgrade is_current=yes entry soak package worker
     local tree=target/upgrade/$commit build=target/upgrade/build
+    # Each soak's folder, and the names of the package and the test in its old-worker.toml.
+    local soaks=("tests/postgres_soak old-worker soak_worker" "tests/file/soak old-file-worker file_worker")
     shift
-    if [ -d "$tree/bin" ] && diff -rq --exclude tests --exclude README.md "$crate" "$tree/$crate" >/dev/null &&
-        { [ ! -d "$tree/$soak" ] || cmp -s "$soak/worker.rs" "$tree/$soak/worker.rs"; }; then
-        return
-    fi
+    [ -d "$tree/bin" ] && diff -rq --exclude tests --exclude README.md "$crate" "$tree/$crate" >/dev/null || is_current=
+    for entry in "${soaks[@]}"; do
+        read -r soak package worker <<<"$entry"
+        [ ! -d "$tree/$soak" ] || cmp -s "$soak/worker.rs" "$tree/$soak/worker.rs" || is_current=
+    done
+    [ -z "$is_current" ] || return 0
     rm -rf "$tree"
     mkdir -p "$tree"
     # The commits share a build directory, so that dependencies are compiled once. Cargo tells their sources apart only by
@@ -240,16 +244,21 @@ build_old() {
     git archive "$commit" | tar -xm -C "$tree"
     rm -rf "${tree:?}/$crate"
     cp -R "$crate" "$tree/$crate"
-    if [ -d "$tree/$soak" ]; then
-        mkdir "$tree/tests/crates/old-worker"
-        cp "$soak/old-worker.toml" "$tree/tests/crates/old-worker/Cargo.toml"
+    for entry in "${soaks[@]}"; do
+        read -r soak package worker <<<"$entry"
+        [ -d "$tree/$soak" ] || continue
+        mkdir "$tree/tests/crates/$package"
+        cp "$soak/old-worker.toml" "$tree/tests/crates/$package/Cargo.toml"
         cp "$soak/worker.rs" "$tree/$soak"
-        set -- "$@" -p old-worker --test soak_worker
-    fi
+        set -- "$@" -p "$package" --test "$worker"
+    done
     cargo build -p upgrade --manifest-path "$tree/Cargo.toml" --target-dir "$build" "$@"
     mkdir "$tree/bin"
     find "$build/debug" -maxdepth 1 -type f -perm -u+x -exec mv {} "$tree/bin" \;
-    find "$build/debug/deps" -name 'soak_worker-*' -type f -perm -u+x -exec mv {} "$tree/bin/soak_worker" \;
+    for entry in "${soaks[@]}"; do
+        worker=${entry##* }
+        find "$build/debug/deps" -name "$worker-*" -type f -perm -u+x -exec mv {} "$tree/bin/$worker" \;
+    done
 }
 
 # build_with_postgres COMMIT
@@ -271,8 +280,12 @@ long_postgres() {
 # The `exactly_once` example through failovers and crashes: with and without `IdempotencyLayer` and PgBouncer.
 long_payments() { cargo test "${packages[@]}" --test payments_soak -- --ignored --show-output; }
 long_semaphores() { cargo test "${packages[@]}" --test locking the_largest_semaphore -- --ignored; }
-# Processes that share a `file://` directory are killed and stopped.
-long_file() { cargo test "${packages[@]}" --test locking file::soak::long_soak -- --ignored --show-output; }
+# Processes that share a `file://` directory are killed and stopped, with workers of c6f732a7 among the new ones.
+long_file() {
+    build_with_postgres c6f732a7
+    DISTLOCK_SOAK_OLD_WORKER=$PWD/target/upgrade/c6f732a7/bin/file_worker \
+        cargo test "${packages[@]}" --test locking file::soak::long_soak -- --ignored --show-output
+}
 long_idle() { cargo test "${packages[@]}" --test servers an_idle_connection -- --ignored; }
 long_schedules() {
     cargo run --release -p faults -- simulate --seeds 2000
@@ -309,6 +322,8 @@ long_upgrade() {
             alongside "$commit" "$store" shared_formats any_store:: "$store::" old_readers::
         done
     done
+    alongside c6f732a7 file beside_released --nocapture
+    alongside c6f732a7 file shared_formats any_store:: file:: old_readers::
     return $status
 }
 # The messages to mistakes under the attribute, from the newest compiler that can be had.

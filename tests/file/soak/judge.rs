@@ -2,43 +2,80 @@
 
 use std::{collections::BTreeMap, fs, path::Path};
 
-use super::worker::{BALLAST, FREE_PERMITS};
+use super::worker::{BALLAST, FREE_PERMITS, now};
 
 #[derive(Debug)]
 struct Held {
     is_reader: bool,
     token: u64,
     from: u64,
+    /// Until when nobody else may have the lease.
     until: u64,
+    /// If the lease has ended with its process: until when it would have been valid otherwise.
+    cut_from: Option<u64>,
+}
+
+impl Held {
+    fn excludes(&self, other: &Self) -> bool {
+        !(self.is_reader && other.is_reader)
+    }
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Verdict {
     pub(super) violations: Vec<String>,
     leases: usize,
-    /// Leases that were not released within their first validity, because their holder was killed or stopped.
-    abandoned: usize,
+    /// Leases of killed holders that went to another holder before their TTL.
+    takeovers: usize,
+    /// Leases that expired while their holder was alive, because it was stopped.
+    stalled: usize,
+    /// Leases of killed holders that had to last for their TTL, because they were not renewed.
+    orphans_without_renewal: usize,
+    /// Leases of killed holders that had to last for their TTL, because they are of the old version.
+    old_orphans: usize,
     records: usize,
+}
+
+fn number(text: &str) -> u64 {
+    text.parse().unwrap()
 }
 
 impl Verdict {
     pub(super) fn of(directory: &Path) -> Self {
         // A log that is read later may have leases that follow a release which an earlier log did not have yet.
-        let read_at = u64::try_from(std::time::UNIX_EPOCH.elapsed().unwrap().as_micros()).unwrap();
+        let read_at = u64::try_from(now()).unwrap();
         let mut verdict = Self::default();
         let (mut leases, mut recorded) = (BTreeMap::<_, Vec<Held>>::new(), BTreeMap::new());
-        let files = fs::read_dir(directory).unwrap().map(|file| file.unwrap().path());
-        for log in files.filter(|path| path.is_file()).map(|path| fs::read_to_string(path).unwrap()) {
+        for path in fs::read_dir(directory).unwrap().map(|file| file.unwrap().path()) {
+            let is_old = match path.extension().and_then(|version| version.to_str()) {
+                Some("old") => true,
+                Some("new") => false,
+                _ => continue,
+            };
+            let killed_at = fs::read_to_string(path.with_extension("killed")).ok().as_deref().map(number);
+            let log = fs::read_to_string(path).unwrap();
             let complete = log.split_inclusive('\n').filter(|line| line.ends_with('\n'));
             let lines: Vec<Vec<_>> = complete.map(|line| line.split_whitespace().collect()).collect();
             for (at, line) in lines.iter().enumerate() {
-                let number = |text: &str| text.parse::<u64>().unwrap();
                 match line[..] {
-                    ["held", key, permit, is_reader, token, from, until] => {
-                        let left = lines.get(at + 1).map_or(u64::MAX, |left| number(left[1]));
-                        verdict.abandoned += usize::from(number(until) < left.min(read_at));
-                        let (from, until) = (number(from), number(until).min(left).min(read_at));
-                        let held = Held { is_reader: is_reader == "true", token: number(token), from, until };
+                    ["held", key, permit, kind, token, from, valid_until] => {
+                        let (from, valid_until) = (number(from), number(valid_until));
+                        let left_at = lines.get(at + 1).map(|left| number(left[1]));
+                        let (mut until, mut cut_from) = (valid_until.min(read_at), None);
+                        match (left_at, killed_at) {
+                            (Some(left_at), _) => {
+                                verdict.stalled += usize::from(valid_until < left_at);
+                                until = until.min(left_at);
+                            }
+                            (None, Some(_)) if is_old => verdict.old_orphans += 1,
+                            (None, Some(_)) if kind == "unrenewed" => verdict.orphans_without_renewal += 1,
+                            (None, Some(killed_at)) => {
+                                (until, cut_from) = (until.min(killed_at), Some(valid_until));
+                            }
+                            (None, None) => {}
+                        }
+                        let held =
+                            Held { is_reader: kind == "reader", token: number(token), from, until, cut_from };
                         let of_permit = leases.entry((key.to_owned(), permit.parse::<usize>().unwrap()));
                         of_permit.or_default().extend((from < until).then_some(held));
                     }
@@ -68,11 +105,14 @@ impl Verdict {
         }
         let mut last_token = 0;
         for (at, lease) in leases.iter().enumerate() {
-            for later in leases[at + 1..].iter().take_while(|later| later.from < lease.until) {
-                if !(lease.is_reader && later.is_reader) {
-                    report(format!("{lease:?} overlaps {later:?}"));
-                }
+            let rivals_before = |end: u64| {
+                let later = leases[at + 1..].iter().take_while(move |later| later.from < end);
+                later.filter(|later| lease.excludes(later))
+            };
+            for rival in rivals_before(lease.until) {
+                report(format!("{lease:?} overlaps {rival:?}"));
             }
+            self.takeovers += usize::from(lease.cut_from.is_some_and(|end| rivals_before(end).count() > 0));
             if lease.token != 0 && lease.token <= last_token {
                 report(format!("{lease:?} follows the token {last_token}"));
             }
@@ -83,7 +123,13 @@ impl Verdict {
         }
     }
 
-    pub(super) fn is_meaningful(&self) -> bool {
-        self.leases >= 50 && self.abandoned >= 3 && self.records >= 3
+    /// Returns whether each kind of event has happened, so that a result without violations says something about it.
+    pub(super) fn is_meaningful(&self, has_old_workers: bool) -> bool {
+        self.leases >= 50
+            && self.records >= 3
+            && self.takeovers >= 3
+            && self.stalled >= 1
+            && self.orphans_without_renewal >= 1
+            && (self.old_orphans >= 3 || !has_old_workers)
     }
 }

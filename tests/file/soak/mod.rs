@@ -1,14 +1,22 @@
 //! A soak test with real processes, which are killed and stopped at random moments.
 //!
-//! Each [`worker`] logs the time for which it could rely on each lease, and the [`judge`] compares the logs. The seed
-//! determines the faults and the workers' choices, but not the operating system's timing. To repeat a schedule:
+//! Each [`worker`] logs the time for which it could rely on each lease, and the [`judge`] compares the logs. A kill ends
+//! a lease early, so that another worker may take over. A stop does not. Nor does a kill end a lease without renewal, or
+//! a lease of the old version.
+//!
+//! If `DISTLOCK_SOAK_OLD_WORKER` has the path of a worker that was built with an earlier version, three of the long
+//! soak's eight workers run it. `./test.sh long file` does that with c6f732a7.
+//!
+//! The seed determines the faults and the workers' choices, but not the operating system's timing. To repeat a
+//! schedule:
 //!
 //! ```sh
 //! DISTLOCK_SOAK_SEED=7 cargo test --all-features --test locking file::soak::long -- --ignored --nocapture
 //! ```
 
 use std::{
-    env,
+    env, mem,
+    path::Path,
     time::{Duration, Instant},
 };
 
@@ -20,16 +28,38 @@ use tokio::time::sleep;
 use super::{LONG, key, open};
 
 mod judge;
+mod process;
 mod worker;
 
 use judge::Verdict;
-use worker::{BALLAST, FREE_PERMITS, TTL, Worker};
+use process::Worker;
+use worker::{BALLAST, FREE_PERMITS, TTL};
 
 /// How long a test may continue to collect evidence. Only a failing test takes this long.
 const LIMIT: Duration = Duration::from_secs(120);
 
+/// Returns the first worker from `start` onwards that holds a lease of this kind, or `start` if none does within a TTL.
+///
+/// Workers mostly wait, so a fault at a random moment rarely hits a holder.
+async fn next_holder(workers: &[Worker], start: usize, kind: &str) -> usize {
+    let deadline = Instant::now() + TTL;
+    while Instant::now() < deadline {
+        if let Some(holder) = (start..workers.len()).chain(0..start).find(|&at| workers[at].is_holding(kind))
+        {
+            return holder;
+        }
+        sleep(Duration::from_millis(2)).await;
+    }
+    start
+}
+
 /// Runs for at least `duration`, and until enough has happened to make a clean result meaningful.
-async fn assert_no_violation(default_seed: u64, workers: usize, duration: Duration) {
+async fn assert_no_violation(
+    default_seed: u64,
+    workers: usize,
+    duration: Duration,
+    old_program: Option<&Path>,
+) {
     let seed =
         env::var("DISTLOCK_SOAK_SEED").map_or(default_seed, |seed| seed.parse().expect("a numeric seed"));
     println!("DISTLOCK_SOAK_SEED={seed}");
@@ -39,26 +69,36 @@ async fn assert_no_violation(default_seed: u64, workers: usize, duration: Durati
         .await
         .unwrap();
 
-    let mut workers: Vec<_> = (0..workers).map(|_| Worker::start(&directory, random.u64(..))).collect();
+    // Old workers are the minority, because their writes drop the marks that a takeover needs.
+    let start_worker =
+        |index: usize, seed| Worker::start(&directory, seed, old_program.filter(|_| index.is_multiple_of(3)));
+    let mut workers: Vec<_> = (0..workers).map(|index| start_worker(index, random.u64(..))).collect();
     let (start, mut rounds) = (Instant::now(), 0);
     loop {
         rounds += 1;
-        let stopped = random.usize(..workers.len());
+        let kind = ["writer", "reader", "unrenewed"][rounds % 3];
+        let mut stopped = random.usize(..workers.len());
+        if random.bool() {
+            stopped = next_holder(&workers, stopped, "writer").await;
+        }
         workers[stopped].signal("STOP");
         // Some stops outlast the TTL.
         sleep(TTL.mul_f64(random.f64() * 1.5)).await;
         workers[stopped].signal("CONT");
-        for _ in 0..2 {
+        for aims_at_holder in [false, true] {
             sleep(Duration::from_millis(random.u64(..100))).await;
-            let killed = random.usize(..workers.len());
-            workers[killed] = Worker::start(&directory, random.u64(..));
+            let mut killed = random.usize(..workers.len());
+            if aims_at_holder {
+                killed = next_holder(&workers, killed, kind).await;
+            }
+            mem::replace(&mut workers[killed], start_worker(killed, random.u64(..))).kill();
         }
         if start.elapsed() < duration || rounds < 4 {
             continue;
         }
         let verdict = Verdict::of(directory.path());
         assert!(verdict.violations.is_empty(), "seed {seed}: {verdict:#?}");
-        if verdict.is_meaningful() {
+        if verdict.is_meaningful(old_program.is_some()) {
             println!("{rounds} stops, {} kills, {verdict:?}", rounds * 2);
             break;
         }
@@ -71,11 +111,13 @@ async fn assert_no_violation(default_seed: u64, workers: usize, duration: Durati
 
 #[tokio::test]
 async fn valid_leases_never_overlap_and_recorded_work_is_not_repeated() {
-    assert_no_violation(1, 3, Duration::ZERO).await;
+    assert_no_violation(1, 3, Duration::ZERO, None).await;
 }
 
 #[tokio::test]
 #[ignore = "long"]
 async fn long_soak() {
-    assert_no_violation(fastrand::u64(..), 8, Duration::from_secs(90)).await;
+    let old_program = env::var_os("DISTLOCK_SOAK_OLD_WORKER");
+    assert_no_violation(fastrand::u64(..), 8, Duration::from_secs(90), old_program.as_deref().map(Path::new))
+        .await;
 }
