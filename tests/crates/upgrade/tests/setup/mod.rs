@@ -6,7 +6,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use test_support::{PostgresServer, RedisServer};
+use test_support::{PostgresServer, RedisServer, TempDir};
 
 pub(crate) fn setting(name: &str) -> String {
     env::var(name).unwrap_or_else(|_| panic!("{name} is not set; run `./test.sh long upgrade`"))
@@ -29,6 +29,7 @@ pub(crate) fn used_database() -> PostgresServer {
 pub(crate) enum Server {
     Redis(RedisServer),
     Postgres(PostgresServer),
+    File(TempDir),
 }
 
 impl Server {
@@ -36,6 +37,7 @@ impl Server {
         match setting("DISTLOCK_UPGRADE_STORE").as_str() {
             "redis" => Self::Redis(RedisServer::start()),
             "postgres" => Self::Postgres(used_database()),
+            "file" => Self::File(TempDir::new()),
             other => panic!("unknown store `{other}`"),
         }
     }
@@ -44,6 +46,7 @@ impl Server {
         match self {
             Self::Redis(server) => server.url(),
             Self::Postgres(server) => server.url(),
+            Self::File(directory) => directory.lock_url(),
         }
     }
 }

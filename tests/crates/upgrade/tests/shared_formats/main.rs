@@ -5,9 +5,11 @@
 
 use std::time::Duration;
 
+use distlock::{Holder, HolderKind, LockManager};
 use test_support::eventually;
 
 mod any_store;
+mod file;
 mod old_readers;
 mod postgres;
 mod redis;
@@ -36,6 +38,10 @@ impl Server {
             Self::Postgres(server) => {
                 server.value::<i64>("SELECT count(*) FROM distlock.waiters").await.try_into().unwrap()
             }
+            Self::File(_) => {
+                let waiters = self.holders().await.iter().find_map(|holder| holder.waiters);
+                waiters.unwrap_or(0).try_into().unwrap()
+            }
         }
     }
 
@@ -47,6 +53,12 @@ impl Server {
         match self {
             Self::Redis(server) => server.has("lock:k").await,
             Self::Postgres(server) => server.value("SELECT EXISTS (SELECT FROM distlock.leases)").await,
+            Self::File(_) => self.holders().await.iter().any(|holder| holder.kind != HolderKind::Done),
         }
+    }
+
+    /// Returns the holders of the key `k`, as this version reads them.
+    async fn holders(&self) -> Vec<Holder> {
+        LockManager::connect(&self.url()).await.unwrap().inspect_all("k").await.unwrap()
     }
 }

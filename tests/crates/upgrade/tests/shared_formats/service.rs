@@ -84,6 +84,11 @@ impl Service {
         self.send("call fail").await;
     }
 
+    /// Kills the process, and waits until it has ended.
+    pub(crate) async fn kill(mut self) {
+        self.process.kill().await.unwrap();
+    }
+
     pub(crate) async fn exits_with_an_error(mut self) {
         let status = timeout(TIMEOUT, self.process.wait()).await.expect("it exits").unwrap();
         assert!(!status.success(), "the {:?} service", self.version);
