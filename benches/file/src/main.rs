@@ -8,6 +8,7 @@
 //!
 //! - [`locks`] measures uncontended locks.
 //! - [`waiters`] measures hand-overs and idle waiters, in child processes.
+//! - [`takeover`] measures how soon a waiter follows a long hold, or a killed holder.
 //! - [`rounds`] interleaves the measurements, and summarises them.
 
 use std::{env, process::ExitCode};
@@ -17,10 +18,13 @@ use test_support::RedisServer;
 mod locks;
 #[path = "../../postgres/src/rounds.rs"]
 mod rounds;
+mod takeover;
 mod waiters;
 
+use takeover::End;
+
 const DEFAULT_ROUNDS: usize = 15;
-const CASES: [&str; 5] = ["single", "handover", "idle", "records", "crowds"];
+const CASES: [&str; 6] = ["single", "handover", "takeover", "idle", "records", "crowds"];
 
 fn main() -> ExitCode {
     let arguments: Vec<_> = env::args().skip(1).collect();
@@ -53,6 +57,10 @@ async fn measure(arguments: Vec<String>) -> ExitCode {
     }
     if is_selected("handover") {
         waiters::handover(&redis).await;
+        takeover::measure(End::Release, rounds).await;
+    }
+    if is_selected("takeover") {
+        takeover::measure(End::Kill, rounds).await;
     }
     if is_selected("idle") {
         waiters::idle().await;

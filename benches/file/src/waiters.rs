@@ -14,7 +14,7 @@ use tokio::{
     time::sleep,
 };
 
-use crate::rounds::print;
+use crate::{rounds::print, takeover};
 
 const PROCESSES: usize = 4;
 const IDLE_WAITERS: usize = 100;
@@ -22,9 +22,19 @@ const IDLE_WAITERS: usize = 100;
 /// How long each measurement lasts.
 const DURATION: Duration = Duration::from_secs(2);
 
-fn child(arguments: &[&str]) -> Child {
+pub(crate) fn now_ms() -> f64 {
+    UNIX_EPOCH.elapsed().expect("a clock").as_secs_f64() * 1e3
+}
+
+pub(crate) fn child(arguments: &[&str]) -> Child {
     let mut command = Command::new(env::current_exe().expect("this program"));
-    command.args(arguments).stdout(Stdio::piped()).kill_on_drop(true).spawn().expect("a child")
+    command
+        .args(arguments)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()
+        .expect("a child")
 }
 
 /// Runs this process as a [`child`], and returns whether the arguments are those of a child. A child has the
@@ -34,6 +44,7 @@ pub(crate) async fn run_as_child(arguments: &[String]) -> bool {
     let [role, url, rest @ ..] = arguments else { return false };
     match &**role {
         "take-turns" => take_turns(url, Duration::from_millis(rest[0].parse().expect("milliseconds"))).await,
+        "hold" => takeover::hold(url).await,
         "wait" => {
             let locks = LockManager::connect(url).await.expect("a store");
             join_all(rest.iter().map(|key| locks.lock(key).wait_forever().acquire())).await;
@@ -45,14 +56,13 @@ pub(crate) async fn run_as_child(arguments: &[String]) -> bool {
 
 /// Holds the key again and again, and prints when each hold began and ended.
 async fn take_turns(url: &str, hold: Duration) {
-    let now = || UNIX_EPOCH.elapsed().expect("a clock").as_secs_f64() * 1e3;
     let (locks, start, mut holds) =
         (LockManager::connect(url).await.expect("a store"), Instant::now(), Vec::new());
     while start.elapsed() < DURATION {
         let guard = locks.lock("k").wait_forever().acquire().await.expect("a turn");
-        let began = now();
+        let began = now_ms();
         sleep(hold).await;
-        holds.push(format!("{began} {}", now()));
+        holds.push(format!("{began} {}", now_ms()));
         guard.release().await.expect("a release");
     }
     println!("{}", holds.join("\n"));
@@ -108,7 +118,7 @@ pub(crate) async fn idle() {
             holders.into_iter().filter_map(|holder| holder?.waiters).sum::<u64>()
         };
         eventually(Duration::from_secs(60), async || waiters().await == IDLE_WAITERS as u64).await;
-        // Waiters poll more often during the first eight seconds after a grant.
+        // Waiters poll more often shortly after a grant.
         sleep(Duration::from_secs(8)).await;
         let (before, start) = (cpu_time(&children), Instant::now());
         sleep(DURATION).await;
