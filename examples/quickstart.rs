@@ -2,7 +2,7 @@
 //! takes over.
 //!
 //! ```sh
-//! cargo run -p quickstart                                     # on a temporary directory
+//! cargo run -p quickstart                                     # in a directory
 //! DISTLOCK_URL=redis://127.0.0.1/ cargo run -p quickstart     # on a server
 //! ```
 
@@ -18,8 +18,8 @@ use distlock::{LockError, LockManager, distributed_lock};
 
 type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
 
-/// Only one process at a time runs this function for a report. If that process dies, the lock is free again after
-/// the TTL of 3 s.
+/// Only one process at a time runs this function for a report. If that process dies, a lock in a directory is free at
+/// once, and a lock on a server after the TTL of 3 s.
 #[distributed_lock(key = "report:{id}", ttl = "3s", wait = "1m")]
 async fn build_report(id: u64, worker: &str, takes: Duration) -> Result<(), LockError> {
     println!("{worker} has the lock");
@@ -72,10 +72,12 @@ async fn run_demo() -> Result<()> {
     if let Ok(url) = env::var("DISTLOCK_URL") {
         // Report a wrong URL once, and not in each worker.
         LockManager::connect(&url).await?;
-        println!("Three processes share the lock `report:7`, in the store that DISTLOCK_URL names.\n");
+        println!("Three processes share the lock `report:7`, in the store that DISTLOCK_URL names.");
+        println!("On a server, the takeover from a dead process takes up to one TTL, which is 3 s here.\n");
         return watch_workers(&url);
     }
-    let directory = env::temp_dir().join(format!("distlock-quickstart-{}", process::id()));
+    // Locks do not belong in the system's temporary directory, which cleaners empty and services may not share.
+    let directory = env::current_exe()?.with_file_name(format!("quickstart-locks-{}", process::id()));
     fs::create_dir(&directory)?;
     let path = directory.display().to_string();
     let url = format!("file://{}", path.replace('%', "%25").replace('?', "%3F").replace('#', "%23"));
@@ -83,6 +85,9 @@ async fn run_demo() -> Result<()> {
     let result = watch_workers(&url);
     fs::remove_dir_all(&directory)?;
     result?;
+    println!(
+        "In a directory, a dead process's lock is free at once. On a server, the takeover takes up to one TTL."
+    );
     println!(
         "To lock across machines, change the URL: DISTLOCK_URL=redis://127.0.0.1/ cargo run -p quickstart"
     );
@@ -140,7 +145,7 @@ fn narrate(output: &mut impl BufRead, workers: &mut BTreeMap<&str, Child>) -> Re
         if let Some(victim) = workers.get_mut(name).filter(|_| name == VICTIM && victim_turns == 2) {
             victim.kill()?;
             holders.remove(name);
-            print(&format!("{name} is killed while holding the lock, so the lease has to expire"));
+            print(&format!("{name} is killed while holding the lock"));
         }
         if reports_after_kill == 2 {
             return Ok(most_holders);

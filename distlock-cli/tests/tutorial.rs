@@ -116,9 +116,15 @@ async fn kill_the_holder(project: &Project) -> Terminal {
     let holder = project.who("report:7").await;
     let on_page = blocks("text").into_iter().find(|block| block.starts_with("key ")).unwrap();
     assert_eq!(without_varying_values(&holder), without_varying_values(on_page));
-    assert!(holder.contains(&format!(":{}\n", alice.pid())), "{holder}");
+    let label_of_alice = format!(":{}\n", alice.pid());
+    assert!(holder.contains(&label_of_alice), "{holder}");
 
     alice.child.kill().await.unwrap();
+    if project.url.starts_with("file:") {
+        // Without a takeover, the lease would last for about ten more seconds.
+        let holder = project.who("report:7").await;
+        assert!(!holder.contains(&label_of_alice), "{holder}");
+    }
     assert_shown(&bob.read(2).await);
     let holder = project.who("report:7").await;
     assert!(holder.contains(&format!(":{}\n", bob.pid())), "{holder}");
@@ -134,7 +140,7 @@ async fn loses_the_lock(mut bob: Terminal) {
 }
 
 #[tokio::test]
-async fn a_waiting_process_takes_over_from_a_killed_one_without_a_server() {
+async fn a_waiting_process_takes_over_from_a_killed_one_at_once_without_a_server() {
     assert!(PAGE.contains("export DISTLOCK_URL=file:locks\n"));
     kill_the_holder(&Project::new("file:locks".to_owned())).await;
 }

@@ -48,6 +48,7 @@ fn quickstart_runs_on_redis() {
     let (success, text, errors) = run(example("quickstart").env("DISTLOCK_URL", server.url()));
     assert!(success, "{errors}");
     has_taken_turns(&text);
+    assert!(text.contains("the takeover from a dead process takes up to one TTL"), "{text}");
 }
 
 #[test]
