@@ -27,7 +27,8 @@ pub(super) struct Verdict {
     leases: usize,
     /// Leases of killed holders that went to another holder before their TTL.
     takeovers: usize,
-    /// Leases that expired while their holder was alive, because it was stopped.
+    /// Leases that expired while their holder was stopped. Only those count that a wrong takeover would have ended: they
+    /// allow one, and are of the key that others always wait for.
     stalled: usize,
     /// Leases of killed holders that had to last for their TTL, because they were not renewed.
     orphans_without_renewal: usize,
@@ -64,7 +65,8 @@ impl Verdict {
                         let (mut until, mut cut_from) = (valid_until.min(read_at), None);
                         match (left_at, killed_at) {
                             (Some(left_at), _) => {
-                                verdict.stalled += usize::from(valid_until < left_at);
+                                let is_at_risk = key == "ledger" && kind != "unrenewed" && !is_old;
+                                verdict.stalled += usize::from(is_at_risk && valid_until < left_at);
                                 until = until.min(left_at);
                             }
                             (None, Some(_)) if is_old => verdict.old_orphans += 1,
@@ -128,7 +130,7 @@ impl Verdict {
         self.leases >= 50
             && self.records >= 3
             && self.takeovers >= 3
-            && self.stalled >= 1
+            && self.stalled >= 2
             && self.orphans_without_renewal >= 1
             && (self.old_orphans >= 3 || !has_old_workers)
     }

@@ -78,8 +78,8 @@ async fn assert_no_violation(
         rounds += 1;
         let kind = ["writer", "reader", "unrenewed"][rounds % 3];
         let mut stopped = random.usize(..workers.len());
-        if random.bool() {
-            stopped = next_holder(&workers, stopped, "writer").await;
+        if random.u8(..4) > 0 {
+            stopped = next_holder(&workers, stopped, "reader").await;
         }
         workers[stopped].signal("STOP");
         // Some stops outlast the TTL.
