@@ -8,7 +8,7 @@ use super::{
     clock,
     directory::Directory,
     errors,
-    format::{KeyState, Mark, Row, Writer},
+    format::{KeyState, Row, Writer},
     owner::StoredOwner,
     shard::Contents,
     takeover::Takeover,
@@ -34,7 +34,7 @@ pub(super) struct State<'a> {
     rows: Vec<Row<'a>>,
     decoded: HashMap<Key, KeyState>,
     fences: Fences,
-    takeover: Takeover<'a>,
+    takeover: &'a mut Takeover,
     /// When the last lease or waiter expires that this batch has given the store's mark.
     pub(super) marked_until: Option<Instant>,
     /// Read after the shard, and so after every request of the batch was sent.
@@ -49,14 +49,14 @@ impl<'a> State<'a> {
         contents: &'a Contents,
         fence_floor: u64,
         queued: &'a Queued,
-        own_mark: Option<Mark>,
+        takeover: &'a mut Takeover,
     ) -> Result<Self, StoreError> {
         let mut rows =
             Row::decode_all(&contents.body).ok_or_else(|| errors::damaged_shard(&directory.shard(number)))?;
         let now = clock::now();
         rows.retain(|row| row.until > now);
         let fences = Fences { last: contents.fence.max(fence_floor), ..Fences::default() };
-        let (decoded, takeover) = (HashMap::default(), Takeover::new(directory, own_mark));
+        let decoded = HashMap::default();
         Ok(Self { directory, number, queued, rows, decoded, fences, takeover, marked_until: None, now })
     }
 

@@ -2,6 +2,8 @@
 //!
 //! Each test of a process takes system calls, so a request only tests the processes that are in its way.
 
+use std::sync::Arc;
+
 use super::{
     directory::Directory,
     format::{KeyState, Mark},
@@ -13,15 +15,15 @@ use crate::{types::key::Key, util::sys::HashMap};
 /// How many waiters at the front of a queue poll at the highest rate.
 pub(super) const FIRST_WAITERS: u8 = 3;
 
-/// Tests each process once during a batch of operations.
-pub(super) struct Takeover<'a> {
-    directory: &'a Directory,
+/// Tests each process once during a batch of operations, or a round of polls.
+pub(super) struct Takeover {
+    directory: Arc<Directory>,
     own_mark: Option<Mark>,
     has_ended: HashMap<Mark, bool>,
 }
 
-impl<'a> Takeover<'a> {
-    pub(super) fn new(directory: &'a Directory, own_mark: Option<Mark>) -> Self {
+impl Takeover {
+    pub(super) fn new(directory: Arc<Directory>, own_mark: Option<Mark>) -> Self {
         Self { directory, own_mark, has_ended: HashMap::default() }
     }
 
@@ -83,6 +85,6 @@ impl<'a> Takeover<'a> {
         let Some(&mark) = state.marks.get(&owner.token()).filter(|&&mark| Some(mark) != self.own_mark) else {
             return false;
         };
-        *self.has_ended.entry(mark).or_insert_with(|| presence::has_ended(self.directory, mark))
+        *self.has_ended.entry(mark).or_insert_with(|| presence::has_ended(&self.directory, mark))
     }
 }

@@ -21,7 +21,7 @@ const MIN_DELAY: Duration = Duration::from_millis(1);
 
 /// The longest delay of the [`FIRST_WAITERS`]. Each later position adds as much again, because a long queue would use
 /// much of a core if all of it polled this fast.
-const MAX_DELAY: Duration = Duration::from_millis(50);
+const MAX_DELAY: Duration = Duration::from_millis(80);
 
 /// The delay of an owner that is not in the queue.
 const DELAY_WITHOUT_ENTRY: Duration = Duration::from_millis(500);

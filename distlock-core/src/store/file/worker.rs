@@ -24,6 +24,7 @@ use super::{
     recovery, reservations,
     shard::{Access, Contents, Shard},
     state::{Queued, State},
+    takeover::Takeover,
     watch::Watch,
 };
 use crate::types::error::StoreError;
@@ -198,8 +199,9 @@ impl Worker {
         let access = jobs.iter().map(|job| job.access).max().unwrap_or(Access::Read);
         let takes_locks = access == Access::Write && !directory.is_observer;
         let own_mark = if takes_locks { self.presence.prepare(directory) } else { self.presence.mark() };
+        let mut takeover = Takeover::new(Arc::clone(&self.directory), own_mark);
         let Some((shard, old)) = Shard::try_lock(directory, number, access)? else { return Ok(()) };
-        let mut state = State::new(directory, number, &old, floor, &self.queued, own_mark)?;
+        let mut state = State::new(directory, number, &old, floor, &self.queued, &mut takeover)?;
         let replies: Vec<_> = jobs.drain(..).map(|job| (job.operation)(Ok(&mut state))).collect();
         if let Some(expiry) = state.marked_until {
             self.presence.keep_until(expiry);
@@ -242,11 +244,15 @@ impl Worker {
         for watch in self.watches.extract_if(.., |watch| watch.earliest <= now) {
             due.entry(watch.shard).or_default().push(watch);
         }
+        if due.is_empty() {
+            return;
+        }
+        let mut takeover = Takeover::new(Arc::clone(&self.directory), self.presence.mark());
         for (number, watches) in due {
             let contents = Shard::peek(&self.directory, number);
             let size = contents.as_ref().map_or(0, |contents| contents.body.len());
             let mut state = contents.as_ref().and_then(|contents| {
-                State::new(&self.directory, number, contents, 0, &self.queued, self.presence.mark()).ok()
+                State::new(&self.directory, number, contents, 0, &self.queued, &mut takeover).ok()
             });
             for watch in watches {
                 self.watches.extend(watch.poll(state.as_mut().map(|state| (state, size))));
