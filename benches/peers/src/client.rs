@@ -3,7 +3,7 @@
 use std::{future::Future, sync::Arc, time::Duration};
 
 use distlock::LockManager;
-use redis::aio::MultiplexedConnection;
+use redis::{IntoConnectionInfo, aio::MultiplexedConnection, io::tcp::TcpSettings};
 use tokio::sync::OnceCell;
 use uuid::Uuid;
 
@@ -40,10 +40,14 @@ impl Client {
     pub async fn named(name: &str, url: &str) -> Result<Self, Failure> {
         let fast = name.ends_with("5 ms");
         Ok(match name.split(',').next().unwrap_or_default() {
-            "redis-rs" => Self::Plain(
-                redis::Client::open(url)?.get_multiplexed_async_connection().await?,
-                Arc::new(redis::Script::new(RELEASE)),
-            ),
+            "redis-rs" => {
+                let tcp = TcpSettings::default().set_nodelay(name == "redis-rs, no delay");
+                let client = redis::Client::open(url.into_connection_info()?.set_tcp_settings(tcp))?;
+                Self::Plain(
+                    client.get_multiplexed_async_connection().await?,
+                    Arc::new(redis::Script::new(RELEASE)),
+                )
+            }
             "blocking list" => Self::List(redis::Client::open(url)?),
             "bare queue" => Self::Queue(Arc::new(BareQueue::connect(url).await?)),
             "distlock" => {

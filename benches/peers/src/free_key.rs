@@ -92,6 +92,12 @@ async fn run(client: &Client, tasks: usize, cycles: usize) -> Outcome<Vec<f64>> 
     Ok(std::mem::take(&mut *latencies.lock().expect("no panic")))
 }
 
+/// Spells the loopback address so that distlock takes the server for a remote one, and sets `TCP_NODELAY`. redis-rs and
+/// rslock keep their default, which is Nagle's algorithm.
+pub fn as_if_remote(url: &str) -> String {
+    url.replace("127.0.0.1", "127.1")
+}
+
 /// Prints the rows of free keys.
 pub fn rows(rounds: usize) -> Outcome<()> {
     let server = RedisServer::start();
@@ -105,6 +111,19 @@ pub fn rows(rounds: usize) -> Outcome<()> {
     print_row("64 tasks: cycles per second", &ours[6], &rslock[6]);
     print_row(&of("64 tasks: cycles per second"), &ours[1], &rslock[1]);
     print_row(&of("64 tasks: CPU time of the client"), &ours[2], &rslock[2]);
+    let remote = &as_if_remote(url);
+    let no_delay = in_turns(
+        rounds,
+        &[
+            &["free", "1", "distlock", remote],
+            &["free", "64", "distlock", remote],
+            &["free", "64", "redis-rs, no delay", remote],
+        ],
+    )?;
+    print_row(&of("TCP_NODELAY, one task: latency"), &no_delay[0][0], &[]);
+    print_row(&of("TCP_NODELAY, 64 tasks: cycles per second"), &no_delay[1][1], &[]);
+    print_row(&of("TCP_NODELAY, 64 tasks: CPU time of the client"), &no_delay[1][2], &[]);
+    print_row(&of("redis-rs with TCP_NODELAY, 64 tasks: cycles per second"), &no_delay[2][1], &[]);
     Ok(())
 }
 

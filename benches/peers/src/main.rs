@@ -25,7 +25,8 @@ mod turns;
 
 type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
-const USAGE: &str = "usage: peers all [ROUNDS] | only ROWS ROUNDS | against PROGRAM ROUNDS | quorum | server-cost";
+const USAGE: &str =
+    "usage: peers all [ROUNDS] | only ROWS ROUNDS | against PROGRAM ROUNDS | quorum | server-cost";
 
 fn main() -> Outcome<()> {
     let args: Vec<String> = std::env::args().skip(1).collect();
@@ -41,7 +42,9 @@ fn main() -> Outcome<()> {
         ["free", tasks, name, url] => free_key::work(tasks.parse()?, name, url),
         ["cycles", name, cycles] => instructions::work(name, cycles.parse()?),
         ["worker", name, url, key, tasks] => contended::work(name, url, key, tasks.parse()?),
-        ["keys", name, url, seed, start] => many_keys::work(name, url, seed.parse()?, start.parse()?),
+        ["keys", name, url, body, seed, start] => {
+            many_keys::work(name, url, body != "empty", seed.parse()?, start.parse()?)
+        }
         ["memory", what, number, url] => memory::work(what, number.parse()?, url),
         _ => Err(USAGE.into()),
     }

@@ -35,6 +35,8 @@ fn window(start: u64) -> [u64; 2] {
 struct Turn {
     task: usize,
     key: usize,
+    /// When the task called the library.
+    requested: u64,
     start: u64,
     end: u64,
 }
@@ -43,14 +45,14 @@ impl Turn {
     /// Reads a line of [`work`].
     fn parse(line: &str) -> Outcome<Self> {
         let numbers: Vec<u64> = line.split(' ').filter_map(|word| word.parse().ok()).collect();
-        let [task, key, start, end] = numbers[..] else { return Err(line.into()) };
-        Ok(Self { task: task as usize, key: key as usize, start, end })
+        let [task, key, requested, start, end] = numbers[..] else { return Err(line.into()) };
+        Ok(Self { task: task as usize, key: key as usize, requested, start, end })
     }
 }
 
 /// The part of one process, from `start` on (nanoseconds of the host's clock): prints its CPU time in seconds,
-/// and the turns of its tasks.
-pub fn work(name: &str, url: &str, seed: u64, start: u64) -> Outcome<()> {
+/// and the turns of its tasks. If the body `awaits`, each turn sleeps for 1 ms.
+pub fn work(name: &str, url: &str, awaits: bool, seed: u64, start: u64) -> Outcome<()> {
     let [begin, end] = window(start);
     Builder::new_multi_thread().worker_threads(2).enable_all().build()?.block_on(async {
         let client = Client::named(name, url).await?;
@@ -58,20 +60,20 @@ pub fn work(name: &str, url: &str, seed: u64, start: u64) -> Outcome<()> {
         for (task, turns) in all.iter().enumerate() {
             let (client, turns) = (client.clone(), Arc::clone(turns));
             let mut draws = Draws { state: seed + task as u64 };
-            // One task holds its keys for a millisecond. The others hold them for less than a microsecond, so
+            // One task always holds its keys for a millisecond. Empty bodies take less than a microsecond, so
             // they would hardly ever overlap if a lock admitted two at once.
-            let is_witness = task == 0;
+            let sleeps = awaits || task == 0;
             tokio::spawn(async move {
                 loop {
-                    let key = draws.draw();
+                    let (key, requested) = (draws.draw(), now());
                     let turn = || {
                         let turns = Arc::clone(&turns);
                         async move {
                             let start = now();
-                            if is_witness {
+                            if sleeps {
                                 tokio::time::sleep(Duration::from_millis(1)).await;
                             }
-                            let turn = Turn { task, key, start, end: now() };
+                            let turn = Turn { task, key, requested, start, end: now() };
                             if (begin..end).contains(&start) {
                                 turns.lock().unwrap_or_else(PoisonError::into_inner).push(turn);
                             }
@@ -86,8 +88,10 @@ pub fn work(name: &str, url: &str, seed: u64, start: u64) -> Outcome<()> {
         tokio::time::sleep(Duration::from_nanos(end.saturating_sub(now()))).await;
         let mut output = format!("{}\n", cpu_time() - cpu);
         for turns in all {
-            for Turn { task, key, start, end } in &*turns.lock().unwrap_or_else(PoisonError::into_inner) {
-                writeln!(output, "{task} {key} {start} {end}")?;
+            for Turn { task, key, requested, start, end } in
+                &*turns.lock().unwrap_or_else(PoisonError::into_inner)
+            {
+                writeln!(output, "{task} {key} {requested} {start} {end}")?;
             }
         }
         print!("{output}");
@@ -118,20 +122,23 @@ struct Runs {
     /// The CPU time of a turn, in microseconds.
     server_us: Vec<f64>,
     clients_us: Vec<f64>,
+    /// The 99th percentile and the maximum of the waits, in milliseconds.
+    wait_99_ms: Vec<f64>,
+    longest_wait_ms: Vec<f64>,
     never_served: Vec<f64>,
     /// Turns that began before another task's turn with the same key had ended.
     overlaps: Vec<f64>,
 }
 
 /// Lets each library have its turn in each round.
-fn in_turns<const N: usize>(names: [&str; N], rounds: usize) -> Outcome<[Runs; N]> {
+fn in_turns<const N: usize>(names: [&str; N], body: &str, rounds: usize) -> Outcome<[Runs; N]> {
     let server = RedisServer::start();
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let mut all = std::array::from_fn(|_| Runs::default());
     for round in 0..rounds {
         for (name, runs) in names.iter().zip(&mut all) {
             runtime.block_on(server.command::<String>(&["FLUSHALL"]));
-            runtime.block_on(run(name, &server.url(), round, runs))?;
+            runtime.block_on(run(name, &server.url(), body, round, runs))?;
         }
     }
     Ok(all)
@@ -139,27 +146,32 @@ fn in_turns<const N: usize>(names: [&str; N], rounds: usize) -> Outcome<[Runs; N
 
 /// Prints the rows of contended keys, relative to the bare queue.
 pub fn rows(rounds: usize) -> Outcome<()> {
-    let [queue, ours, rslock] = in_turns(["bare queue", "distlock", "rslock"], rounds)?;
-    let row = |what: &str, unit: &str, of: fn(&Runs) -> &Vec<f64>| {
-        let ratios = |runs| of(runs).iter().zip(of(&queue)).map(|(value, queue)| value / queue).collect();
-        let [ours, rslock]: [Vec<f64>; 2] = [&ours, &rslock].map(ratios);
-        let queue = number(quantile(of(&queue).clone(), 0.5));
-        print_row(&format!("{what}, of the bare queue's ({queue}{unit})"), &ours, &rslock);
-    };
-    let first = "1,000 tasks, 100 keys, 4 processes: cycles a second";
-    row(first, "", |runs| &runs.per_second);
-    row("the same: CPU time of the server for a cycle", " us", |runs| &runs.server_us);
-    row("the same: CPU time of the clients for a cycle", " us", |runs| &runs.clients_us);
-    let count = |what: &str, of: fn(&Runs) -> &Vec<f64>| {
-        let queue = number(quantile(of(&queue).clone(), 0.5));
-        print_row(&format!("the same: {what} (bare queue: {queue})"), of(&ours), of(&rslock));
-    };
-    count("tasks never served in 2 s", |runs| &runs.never_served);
-    count("overlaps", |runs| &runs.overlaps);
+    for body in ["empty", "1 ms"] {
+        let [queue, fair, unfair, rslock] =
+            in_turns(["bare queue", "distlock", "distlock, not fair", "rslock"], body, rounds)?;
+        let row = |what: &str, of: fn(&Runs) -> &Vec<f64>, is_relative: bool| {
+            let values = |runs| -> Vec<f64> {
+                let pairs = of(runs).iter().zip(of(&queue));
+                pairs.map(|(value, queue)| if is_relative { value / queue } else { *value }).collect()
+            };
+            let baseline = number(quantile(of(&queue).clone(), 0.5));
+            let what =
+                format!("{what}{} (bare queue: {baseline})", if is_relative { ", relative" } else { "" });
+            print_row(&format!("{body} body, fair: {what}"), &values(&fair), &values(&rslock));
+            print_row(&format!("{body} body, not fair: {what}"), &values(&unfair), &[]);
+        };
+        row("cycles a second", |runs| &runs.per_second, true);
+        row("CPU time of the server for a cycle, us", |runs| &runs.server_us, true);
+        row("CPU time of the clients for a cycle, us", |runs| &runs.clients_us, true);
+        row("99th percentile of the waits, ms", |runs| &runs.wait_99_ms, false);
+        row("longest wait, ms", |runs| &runs.longest_wait_ms, false);
+        row("tasks never served in 2 s", |runs| &runs.never_served, false);
+        row("overlaps", |runs| &runs.overlaps, false);
+    }
     Ok(())
 }
 
-async fn run(name: &str, url: &str, round: usize, runs: &mut Runs) -> Outcome<()> {
+async fn run(name: &str, url: &str, body: &str, round: usize, runs: &mut Runs) -> Outcome<()> {
     let mut server = ServerCpu::of(url).await?;
     let start = now();
     let [begin, end] = window(start);
@@ -167,7 +179,7 @@ async fn run(name: &str, url: &str, round: usize, runs: &mut Runs) -> Outcome<()
     for process in 0..PROCESSES {
         let seed = (round * PROCESSES + process) * TASKS_EACH;
         let mut worker = Command::new(std::env::current_exe()?);
-        worker.args(["keys", name, url, &seed.to_string(), &start.to_string()]);
+        worker.args(["keys", name, url, body, &seed.to_string(), &start.to_string()]);
         workers.push(worker.stdout(Stdio::piped()).spawn()?);
     }
     tokio::time::sleep(Duration::from_nanos(begin.saturating_sub(now()))).await;
@@ -192,6 +204,9 @@ async fn run(name: &str, url: &str, round: usize, runs: &mut Runs) -> Outcome<()
     runs.per_second.push(sum / MEASURED.as_secs_f64());
     runs.server_us.push(cpu / sum * 1e6);
     runs.clients_us.push(clients_cpu / sum * 1e6);
+    let waits: Vec<_> = turns.iter().map(|turn| (turn.start - turn.requested) as f64 / 1e6).collect();
+    runs.longest_wait_ms.push(waits.iter().copied().fold(0.0, f64::max));
+    runs.wait_99_ms.push(quantile(waits, 0.99));
     runs.never_served.push(served.iter().filter(|turns| **turns == 0.0).count() as f64);
     turns.sort_unstable_by_key(|turn| (turn.key, turn.start));
     let overlap = |pair: &&[Turn]| pair[0].key == pair[1].key && pair[1].start < pair[0].end;
