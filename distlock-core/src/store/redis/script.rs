@@ -55,7 +55,7 @@ static SCRIPTS: LazyLock<[(String, String); Script::COUNT]> = LazyLock::new(|| {
         &[include_str!("lua/readers_first.lua"), &queue_function, include_str!("lua/readers.lua")],
         &[include_str!("lua/guess_permit.lua")],
         &[include_str!("lua/release_permit.lua"), pass_on, next_fence, queue],
-        &[include_str!("lua/permit_set_first.lua"), &queue_function, include_str!("lua/permit_set.lua")],
+        &[&queue_function, include_str!("lua/permit_set.lua")],
     ];
     sources.map(|parts| {
         let is_code = |line: &&str| !line.trim_start().starts_with("--");

@@ -10,7 +10,7 @@
 -- Reading the 64 keys is expensive, so a call has two forms. The *short form* only has the keys up to FIRST_PERMIT. It is for a
 -- holder in the set, and for an owner's first request. The *long form* also runs queue.lua on all 64 keys.
 --
--- permit_set_first.lua and next_fence.lua are prepended to this file, followed by queue.lua as the body of the function
+-- next_fence.lua is prepended to this file, followed by queue.lua as the body of the function
 -- `queue(KEYS, ARGV)`.
 --
 -- KEYS

@@ -34,22 +34,12 @@ if is_acquire and (is_open or value == '') and not is_polled and not ARGV[4] and
   local owner_ends, _, ttl = string.find(ARGV[3], ' %d+ (%d+)', 38)
   local requester = string.sub(ARGV[3], 1, owner_ends - 1)
   local time = redis.call('TIME')
-  local micros = time[2] + 0
 
   -- An ACL that denies ZRANGE or ZREM must fail the acquire, because the lease could not be released. So both always run.
   if is_open then
     -- Remove some readers whose leases expired before this second. The other paths remove all of them.
     local expired = redis.call('ZRANGE', KEYS[READERS], '-inf', time[1] .. '000000', 'BYSCORE', 'LIMIT', '0', '128')
-    -- Redis searches a set of up to 128 short members linearly. A long member makes it use a skip list from then on. A few calls
-    -- add and remove one, so that only a set which many readers pass through pays for the conversion.
-    local padding = ''
-    if micros % 61 == 0 then
-      padding = string.rep('-', 65)
-      -- If the ACL denies ZREM, the script must fail before it adds the member.
-      redis.call('ZREM', KEYS[READERS], padding)
-      redis.call('ZADD', KEYS[READERS], '0', padding)
-    end
-    redis.call('ZREM', KEYS[READERS], padding, unpack(expired))
+    redis.call('ZREM', KEYS[READERS], '', unpack(expired))
   else
     redis.call('ZREM', KEYS[READERS], '')
     -- A reader of an earlier stand-in must not become a holder again.
@@ -58,7 +48,7 @@ if is_acquire and (is_open or value == '') and not is_polled and not ARGV[4] and
     end
   end
 
-  redis.call('ZADD', KEYS[READERS], string.format('%.0f', time[1] * 1000000 + micros + ttl * 1000), requester)
+  redis.call('ZADD', KEYS[READERS], string.format('%.0f', time[1] * 1000000 + time[2] + ttl * 1000), requester)
   local remaining_ms = ttl
   if is_open then
     local lock_ms = redis.call('PTTL', KEYS[LOCK])
