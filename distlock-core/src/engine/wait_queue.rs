@@ -124,6 +124,8 @@ pub(crate) struct QueueState {
     pub(crate) was_queued: bool,
     /// Whether a local task was granted the key while others waited, and has not released it yet.
     pub(crate) held_here: bool,
+    /// Whether the local holder's lease came from a local hand-over.
+    is_passed_on: bool,
     /// The contender, while a local release may pass it to the store as the next holder.
     pub(crate) next: Option<NextWaiter>,
     /// The contender's terms, if it accepts a local hand-over: taking over a local holder's lease unchanged.
@@ -262,7 +264,16 @@ impl WaitQueue {
     pub(crate) fn take_next(&self) -> Option<NextWaiter> {
         let mut state = self.state.lock();
         state.held_here = false;
+        // A contender that has not run yet inherits an owner that may only be registered, and waits for this release.
+        if std::mem::take(&mut state.is_passed_on) && state.next.is_none() {
+            self.wake.notify_one();
+        }
         state.next.take()
+    }
+
+    /// Whether the contender would take this lease over unchanged.
+    pub(crate) fn accepts(&self, lease: &Lease) -> bool {
+        self.state.lock().accepts_local_hand_over == Some(LeaseTerms::of(lease))
     }
 
     /// Hands a lease to the local contender without contacting the store.
@@ -275,7 +286,7 @@ impl WaitQueue {
             return false;
         }
         let Some(hand_over) = lease.local_hand_over(now) else { return false };
-        state.accepts_local_hand_over = None;
+        (state.accepts_local_hand_over, state.is_passed_on) = (None, true);
         state.local_hand_over = Some(Box::new((lease.owner, hand_over)));
         self.wake.notify_one();
         true

@@ -100,6 +100,11 @@ impl LockGuard {
             // If the locked function never awaited, the next waiter has not run yet. Yield to it, so that
             // this release can hand it the key and save its acquire request.
             tokio::task::yield_now().await;
+            // With `fair = false`, that waiter can take the lease itself.
+            let is_wanted = pending.queue.as_deref().is_some_and(|queue| queue.accepts(lease));
+            if is_wanted && self.keeper.unwatch_release(lease) && pending.hand_over_or_watch(Moment::now()) {
+                return Ok(());
+            }
         }
         let response = poll_fn(|cx| pending.poll(cx, Release::Confirmed)).await;
         pending.outcome = if response.is_ok() { "released" } else { "release failed" };
@@ -229,18 +234,27 @@ impl<'a> PendingRelease<'a> {
         keeper.manager.calls.begin();
         keeper.untrack(lease);
         lease.begin_release(ended);
-        let queue = guard.queue_for_release();
+        let (queue, outcome) = (guard.queue_for_release(), "released in the background");
+        let mut pending =
+            Self { guard, ended, queue, owner_state: lease.owner_state, command: None, outcome };
+        pending.hand_over_or_watch(ended);
+        pending
+    }
+
+    /// Passes the lease to a waiter of this runtime, and returns whether it did. Otherwise lets the background
+    /// thread watch the release.
+    fn hand_over_or_watch(&mut self, now: Moment) -> bool {
+        let LockGuard { lease, keeper, .. } = self.guard;
         // No local handoff during a drain, which rejects waiters.
-        let (owner_state, outcome) = if let Some(queue) = &queue
-            && !keeper.manager.has_reached(Phase::Draining)
-            && queue.hand_over_locally(lease, ended)
-        {
-            (OwnerState::NEW, "handed over")
+        let is_handed_over = self.queue.as_deref().is_some_and(|queue| {
+            !keeper.manager.has_reached(Phase::Draining) && queue.hand_over_locally(lease, now)
+        });
+        if is_handed_over {
+            (self.owner_state, self.outcome) = (OwnerState::NEW, "handed over");
         } else {
             keeper.watch_release(lease);
-            (lease.owner_state, "released in the background")
-        };
-        Self { guard, ended, queue, owner_state, command: None, outcome }
+        }
+        is_handed_over
     }
 
     /// Sends the release on the first poll. Resolves to whether this owner still held the key.

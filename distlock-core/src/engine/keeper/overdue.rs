@@ -82,6 +82,16 @@ impl KeeperState {
         self.watch(Watched::Lease(Arc::downgrade(lease)));
     }
 
+    /// Undoes [`watch_release`](Self::watch_release). Returns false if the background thread has already taken
+    /// the release over.
+    pub(crate) fn unwatch_release(&self, lease: &Arc<Lease>) -> bool {
+        let is_it =
+            |it: &&mut Watched| matches!(it, Watched::Lease(weak) if weak.as_ptr() == Arc::as_ptr(lease));
+        let mut unconfirmed = self.unconfirmed.lock();
+        let watched = unconfirmed.releases.iter_mut().rfind(is_it);
+        watched.map(|watched| *watched = Watched::Lease(Weak::new())).is_some() || self.wake_watcher.is_none()
+    }
+
     /// Watches the release of an owner that never had a lease.
     pub(super) fn watch_abandoned(&self, owner: &Arc<Abandoned>) {
         self.watch(Watched::Owner(Arc::downgrade(owner)));

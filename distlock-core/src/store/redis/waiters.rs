@@ -277,6 +277,20 @@ impl Waiters {
         });
     }
 
+    /// Unregisters an owner that was only registered for a nomination, and returns whether it was. The server has
+    /// never heard of such an owner.
+    pub(super) fn remove_if_unsent(&self, owner: &OwnerToken) -> bool {
+        if self.number.load(Ordering::Acquire) == 0 {
+            return false;
+        }
+        // A request and a nomination both set the TTL.
+        let is_unsent = |waiter: &Waiter| waiter.ttl.is_zero() && matches!(waiter.state, State::Waiting);
+        let mut known = self.known.lock();
+        let is_removed = known.get(owner).is_some_and(is_unsent) && known.remove(owner).is_some();
+        self.number.store(known.len(), Ordering::Release);
+        is_removed
+    }
+
     /// Unregisters the owner. Called each time its release is sent, including retries.
     ///
     /// Returns the entries that the owner may have in the queue, or `None` if it never waited.
