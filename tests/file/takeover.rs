@@ -50,7 +50,9 @@ impl Process {
         assert!(sent.unwrap().success());
     }
 
-    fn kill(self) {}
+    fn kill(self) {
+        drop(self);
+    }
 }
 
 impl Drop for Process {

@@ -101,8 +101,8 @@ async fn the_guard_keeps_the_key_until_it_has_killed_processes_without_the_descr
 async fn the_guard_runs_before_the_command() {
     let directory = TempDir::new();
     // Every process is spawned late, so a guard that came second would never start.
-    let script = r#"strace -o /dev/null -e inject=?clone,?clone3,?vfork:delay_enter=300ms \
-        $0 run job -- sh -c 'sleep 100 & echo ready; kill -KILL $PPID; wait'"#;
+    let script = r"strace -o /dev/null -e inject=?clone,?clone3,?vfork:delay_enter=300ms \
+        $0 run job -- sh -c 'sleep 100 & echo ready; kill -KILL $PPID; wait'";
     let mut running = Running::start(&mut script_at(&url(&directory), &["sh"], script)).await;
     assert_eq!(running.rest().await, [""; 0]);
 }
@@ -110,7 +110,7 @@ async fn the_guard_runs_before_the_command() {
 #[tokio::test]
 async fn a_killed_run_frees_the_keys_of_its_nested_runs() {
     let directory = TempDir::new();
-    let inner = format!("{} run inner --ttl 10m -- sh -c 'sleep 100 & echo ready; wait'", DISTLOCK);
+    let inner = format!("{DISTLOCK} run inner --ttl 10m -- sh -c 'sleep 100 & echo ready; wait'");
     let mut running = hold(&directory, &[], &inner).await;
     kill(&mut running).await;
     assert_eq!(call(&directory, "run job --and inner --wait 15s -- echo ran").await.stdout, "ran\n");

@@ -155,7 +155,7 @@ async fn a_command_that_handles_the_terminals_signals_gets_the_terminal() {
 async fn an_interactive_command_starts_in_the_foreground() {
     let server = RedisServer::start();
     // The fields of `stat` are the process group, the session, the terminal and its foreground group.
-    let command = r#"sh -c 'read -r _ _ _ _ own _ _ front _ </proc/$$/stat; echo away $((own != front))'"#;
+    let command = "sh -c 'read -r _ _ _ _ own _ _ front _ </proc/$$/stat; echo away $((own != front))'";
     for (before, after, is_away) in
         [("exec", "", 0), ("", "; true", 0), ("$0 run b --", "; true", 0), ("", "| cat", 1)]
     {
