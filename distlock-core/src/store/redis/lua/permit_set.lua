@@ -10,8 +10,7 @@
 -- Reading the 64 keys is expensive, so a call has two forms. The *short form* only has the keys up to FIRST_PERMIT. It is for a
 -- holder in the set, and for an owner's first request. The *long form* also runs queue.lua on all 64 keys.
 --
--- next_fence.lua is prepended to this file, followed by queue.lua as the body of the function
--- `queue(KEYS, ARGV)`.
+-- next_fence.lua is prepended to this file, followed by queue.lua as the body of the function `queue(KEYS, ARGV)`.
 --
 -- KEYS
 --   SET           The sorted set. `renew` and `leave` have no other key.
@@ -31,6 +30,7 @@
 --
 -- Returns the same as queue.lua, or NEEDS_LONG_FORM if a request in the short form was neither granted nor queued.
 
+local SET, QUEUE, FULL_MARKER, FIRST_PERMIT = 1, 2, 3, 4
 local NOT_OWNER, OK, WAITS, POLLS, NEEDS_LONG_FORM = 0, 1, 2, 3, 5
 local KEY_PERMITS = 64
 
