@@ -160,10 +160,9 @@ macro_rules! key_operations {
         // The owner is unregistered even if connecting fails. Any later hand-over to that owner is released
         // automatically.
         fn release(&self, key: &Key, &owner: &OwnerToken) -> StoreFuture<bool> {
-            if self.waiters().remove_if_unsent(&owner) {
+            let Ok(entries) = self.waiters().begin_release_if_sent(&owner) else {
                 return Box::pin(std::future::ready(Ok(false)));
-            }
-            let entries = self.waiters().begin_release(&owner);
+            };
             self.run(key, move |op| op.release(owner, entries, ReleaseMode::Awaited))
         }
 

@@ -105,6 +105,10 @@ impl KeyOp {
     /// Acquires the key. If it is held and `waits` is set, the owner joins the wait queue.
     pub(super) async fn acquire(self, args: AcquireArgs, waits: Option<Enqueue>) -> Result<Acquired> {
         self.may_grant()?;
+        // A contended request is recorded when it joins the queue, or falls back to polling.
+        if !waits.is_some_and(|enqueue| enqueue.contended) {
+            self.waiters().before_plain_request(&args.owner);
+        }
         let reply = match waits {
             _ if self.key.permits() > 1 => pinned(|| self.acquire_permit(args, waits)).await?,
             None => self.take_any(args, Vec::new()).await?,

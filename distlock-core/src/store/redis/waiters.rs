@@ -84,8 +84,13 @@ pub(super) struct Waiters {
     pub(super) cutoffs: Cutoffs,
 }
 
+/// The owner was only registered for a nomination that never came, so the server has no state for it.
+pub(super) struct NeverSent;
+
 struct Waiter {
     ttl: Duration,
+    /// Whether a request or a nomination may have reached the server.
+    is_sent: bool,
     /// The entries that the owner may have in the queue: that of its last acknowledged request, and all later
     /// ones.
     entries: Vec<String>,
@@ -169,6 +174,7 @@ impl Waiters {
         let mut known = self.known.lock();
         let waiter = known.entry(*owner).or_insert_with(|| Waiter {
             ttl,
+            is_sent: false,
             entries: Vec::new(),
             channel: Arc::clone(channel),
             has_changed_channel: false,
@@ -189,6 +195,7 @@ impl Waiters {
             waiter.has_changed_channel = true;
         }
         waiter.ttl = ttl;
+        waiter.is_sent |= entry.is_some();
         // While the server is not responding, every request may have left an entry. Only the latest ones are
         // kept, because the older ones go stale.
         let old_entries = waiter.entries.split_off(waiter.entries.len().saturating_sub(MAX_ENTRIES));
@@ -196,6 +203,11 @@ impl Waiters {
         waiter.entries.extend(entry);
         self.number.store(known.len(), Ordering::Release);
         old_entries
+    }
+
+    /// Records that the owner may be about to request its key without joining the queue.
+    pub(super) fn before_plain_request(&self, owner: &OwnerToken) {
+        self.update(owner, |waiter| waiter.is_sent = true);
     }
 
     /// Records that the request with this `entry`, sent at `sent`, has put the owner in the queue.
@@ -236,6 +248,7 @@ impl Waiters {
     /// Returns the entries that the owner may have in the queue, or `None` if it is not registered.
     pub(super) fn fall_back_to_polling(&self, owner: &OwnerToken) -> Option<Vec<String>> {
         self.update(owner, |waiter| {
+            waiter.is_sent = true;
             if !matches!(waiter.state, State::Polling(_)) {
                 waiter.state = State::Polling(POLL_BACKOFF);
             }
@@ -277,25 +290,22 @@ impl Waiters {
         });
     }
 
-    /// Unregisters an owner that was only registered for a nomination, and returns whether it was. The server has
-    /// never heard of such an owner.
-    pub(super) fn remove_if_unsent(&self, owner: &OwnerToken) -> bool {
-        if self.number.load(Ordering::Acquire) == 0 {
-            return false;
-        }
-        // A request and a nomination both set the TTL.
-        let is_unsent = |waiter: &Waiter| waiter.ttl.is_zero() && matches!(waiter.state, State::Waiting);
-        let mut known = self.known.lock();
-        let is_removed = known.get(owner).is_some_and(is_unsent) && known.remove(owner).is_some();
-        self.number.store(known.len(), Ordering::Release);
-        is_removed
-    }
-
     /// Unregisters the owner. Called each time its release is sent, including retries.
     ///
     /// Returns the entries that the owner may have in the queue, or `None` if it never waited.
     pub(super) fn begin_release(&self, owner: &OwnerToken) -> Option<Vec<String>> {
-        let Some(waiter) = self.remove(owner) else { return self.leaving.get(owner, Instant::now) };
+        self.begin_release_if_sent(owner).unwrap_or_default()
+    }
+
+    /// Like [`begin_release`](Self::begin_release), but reports an owner that needs no release.
+    ///
+    /// A release that is about to nominate the owner cannot do so afterwards, because
+    /// [`try_nominate`](Self::try_nominate) no longer finds the owner.
+    pub(super) fn begin_release_if_sent(&self, owner: &OwnerToken) -> Result<Option<Vec<String>>, NeverSent> {
+        let Some(waiter) = self.remove(owner) else { return Ok(self.leaving.get(owner, Instant::now)) };
+        if !waiter.is_sent {
+            return Err(NeverSent);
+        }
         if let Some(key) = waiter.nominated_in_doubt {
             self.release_unwanted(key, owner, Repeat::WhileInDoubt);
         }
@@ -307,7 +317,7 @@ impl Waiters {
             let now = Instant::now();
             self.leaving.insert(owner, waiter.entries.clone(), now, now + UNWANTED_FOR);
         }
-        Some(waiter.entries)
+        Ok(Some(waiter.entries))
     }
 
     /// Records that the server has removed the entries that [`begin_release`](Self::begin_release) returned.
@@ -350,6 +360,7 @@ impl Waiters {
             let has_no_entry = waiter.entries.is_empty();
             if has_no_entry {
                 (waiter.ttl, waiter.channel) = (ttl, Arc::clone(channel));
+                waiter.is_sent = true;
                 waiter.entries.push(entry.to_owned());
                 // The entry can be handed the key even if nobody ever reads the reply to the release.
                 waiter.lease_start.get_or_insert_with(Moment::now);
@@ -545,6 +556,19 @@ mod tests {
         let is_nominated =
             [queued, registered, registered].map(|owner| waiters.try_nominate(&owner, TTL, "new", channel));
         assert_eq!(is_nominated, [false, true, false]);
+    }
+
+    #[test]
+    fn a_registered_owner_needs_a_release_only_if_it_was_nominated_first() {
+        let (waiters, channel) = (Waiters::default(), &"channel".into());
+        let [nominated, departed] = [(); 2].map(|()| OwnerToken::random());
+        for owner in [&nominated, &departed] {
+            waiters.before_request(owner, Duration::ZERO, None, channel);
+        }
+        assert!(waiters.try_nominate(&nominated, TTL, "entry", channel));
+        assert!(waiters.begin_release_if_sent(&nominated).is_ok());
+        assert!(waiters.begin_release_if_sent(&departed).is_err());
+        assert!(!waiters.try_nominate(&departed, TTL, "entry", channel));
     }
 
     #[test]
