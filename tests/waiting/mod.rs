@@ -37,6 +37,7 @@ mod several_runtimes;
 mod silent_waiters;
 mod stale_entries;
 mod third_parties;
+mod unfair;
 
 const SECOND: Duration = Duration::from_secs(1);
 const SOON: Duration = Duration::from_secs(5);

@@ -183,8 +183,7 @@ impl<'a> Contender<'a> {
         if self.call.keeper.manager.store.register_waiter(self.call.key, &self.state.owner.token) {
             let (now, mut queue_state) = (Instant::now(), self.entry.queue_state());
             self.state.owner.state.step(Event::Registered, now);
-            // A registered owner must not send a plain command, of which the store would keep no record.
-            (queue_state.next, queue_state.was_queued) = (Some(self.as_next()), true);
+            queue_state.next = Some(self.as_next());
             // The holder may have sent its release in the meantime. In that case, do not wait for a
             // hand-over.
             self.state.next_attempt_at = queue_state.held_here.then(|| queue_state.on_queued(now));

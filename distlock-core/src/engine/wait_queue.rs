@@ -261,18 +261,22 @@ impl WaitQueue {
     }
 
     /// Takes the waiter that the release about to be sent should hand the key to.
+    ///
+    /// After a local hand-over, the next contender inherits an owner that may only be registered, and then relies
+    /// on this release to send its request. If that contender has not run yet, it is woken to send its own.
     pub(crate) fn take_next(&self) -> Option<NextWaiter> {
         let mut state = self.state.lock();
         state.held_here = false;
-        // A contender that has not run yet inherits an owner that may only be registered, and waits for this release.
-        if std::mem::take(&mut state.is_passed_on) && state.next.is_none() {
+        let was_passed_on = std::mem::take(&mut state.is_passed_on);
+        // Without a queue in the store, a contender listens to `released`, and an earlier request would be wasted.
+        if was_passed_on && state.was_queued && state.next.is_none() {
             self.wake.notify_one();
         }
         state.next.take()
     }
 
     /// Whether the contender would take this lease over unchanged.
-    pub(crate) fn accepts(&self, lease: &Lease) -> bool {
+    pub(crate) fn accepts_local_hand_over(&self, lease: &Lease) -> bool {
         self.state.lock().accepts_local_hand_over == Some(LeaseTerms::of(lease))
     }
 
@@ -286,7 +290,8 @@ impl WaitQueue {
             return false;
         }
         let Some(hand_over) = lease.local_hand_over(now) else { return false };
-        (state.accepts_local_hand_over, state.is_passed_on) = (None, true);
+        state.accepts_local_hand_over = None;
+        state.is_passed_on = true;
         state.local_hand_over = Some(Box::new((lease.owner, hand_over)));
         self.wake.notify_one();
         true

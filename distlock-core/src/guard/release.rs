@@ -100,9 +100,7 @@ impl LockGuard {
             // If the locked function never awaited, the next waiter has not run yet. Yield to it, so that
             // this release can hand it the key and save its acquire request.
             tokio::task::yield_now().await;
-            // With `fair = false`, that waiter can take the lease itself.
-            let is_wanted = pending.queue.as_deref().is_some_and(|queue| queue.accepts(lease));
-            if is_wanted && self.keeper.unwatch_release(lease) && pending.hand_over_or_watch(Moment::now()) {
+            if pending.retry_local_hand_over() {
                 return Ok(());
             }
         }
@@ -234,9 +232,14 @@ impl<'a> PendingRelease<'a> {
         keeper.manager.calls.begin();
         keeper.untrack(lease);
         lease.begin_release(ended);
-        let (queue, outcome) = (guard.queue_for_release(), "released in the background");
-        let mut pending =
-            Self { guard, ended, queue, owner_state: lease.owner_state, command: None, outcome };
+        let mut pending = Self {
+            guard,
+            ended,
+            queue: guard.queue_for_release(),
+            owner_state: lease.owner_state,
+            command: None,
+            outcome: "released in the background",
+        };
         pending.hand_over_or_watch(ended);
         pending
     }
@@ -250,11 +253,26 @@ impl<'a> PendingRelease<'a> {
             !keeper.manager.has_reached(Phase::Draining) && queue.hand_over_locally(lease, now)
         });
         if is_handed_over {
-            (self.owner_state, self.outcome) = (OwnerState::NEW, "handed over");
+            self.owner_state = OwnerState::NEW;
+            self.outcome = "handed over";
         } else {
             keeper.watch_release(lease);
         }
         is_handed_over
+    }
+
+    /// Passes the lease to a waiter with `fair = false` that became the contender while this release yielded.
+    /// Returns whether it did.
+    ///
+    /// A yield can last arbitrarily long, which is why the release is watched meanwhile. The background thread
+    /// may therefore have released the key already.
+    fn retry_local_hand_over(&mut self) -> bool {
+        let LockGuard { lease, keeper, .. } = self.guard;
+        self.queue.as_deref().is_some_and(|queue| queue.accepts_local_hand_over(lease))
+            // The future may have moved to another runtime, and left the queue's runtime idle.
+            && keeper.is_on_current_runtime()
+            && keeper.unwatch_release(lease)
+            && self.hand_over_or_watch(Moment::now())
     }
 
     /// Sends the release on the first poll. Resolves to whether this owner still held the key.

@@ -48,6 +48,10 @@ impl Watched {
             Self::Owner(owner) => owner.strong_count() > 0,
         }
     }
+
+    fn is_of(&self, lease: &Arc<Lease>) -> bool {
+        matches!(self, Self::Lease(watched) if watched.as_ptr() == Arc::as_ptr(lease))
+    }
 }
 
 /// A runtime's unconfirmed releases, oldest first.
@@ -82,14 +86,22 @@ impl KeeperState {
         self.watch(Watched::Lease(Arc::downgrade(lease)));
     }
 
-    /// Undoes [`watch_release`](Self::watch_release). Returns false if the background thread has already taken
-    /// the release over.
+    /// Undoes [`watch_release`](Self::watch_release), so that the lease can be handed over locally. Returns false
+    /// if the background thread has already taken over the release.
+    ///
+    /// That thread removes a release from the list before sending it, so the list's mutex decides which of the
+    /// two gets the owner token.
     pub(crate) fn unwatch_release(&self, lease: &Arc<Lease>) -> bool {
-        let is_it =
-            |it: &&mut Watched| matches!(it, Watched::Lease(weak) if weak.as_ptr() == Arc::as_ptr(lease));
+        if self.wake_watcher.is_none() {
+            return true;
+        }
         let mut unconfirmed = self.unconfirmed.lock();
-        let watched = unconfirmed.releases.iter_mut().rfind(is_it);
-        watched.map(|watched| *watched = Watched::Lease(Weak::new())).is_some() || self.wake_watcher.is_none()
+        let Some(watched) = unconfirmed.releases.iter_mut().rfind(|watched| watched.is_of(lease)) else {
+            return false;
+        };
+        // This looks like a confirmed release. Removing the entry would shift a later one into the overdue ones.
+        *watched = Watched::Lease(Weak::new());
+        true
     }
 
     /// Watches the release of an owner that never had a lease.

@@ -66,7 +66,8 @@ impl Lease {
     }
 
     /// Prepares a hand-over of this lease to another task of the same runtime. Returns `None` if too little
-    /// of the lease remains, or if it must be released in the store.
+    /// of the lease remains, or if it must be released in the store. Call [`begin_release`](Self::begin_release)
+    /// first.
     pub(crate) fn local_hand_over(&self, now: Moment) -> Option<HandOver> {
         let State { sent, lasts, .. } = *self.state.lock();
         let is_worth_it = self.remaining(now) > lasts / 2;
@@ -74,7 +75,8 @@ impl Lease {
             // The previous holder's ticket would still pass its check while the next holder runs.
             || self.grant.is_some()
             || self.is_completing()
-            || self.keep_until(now).is_some()
+            // Even if `at_least` has elapsed since the hold ended, an in-flight renewal would release the token.
+            || self.kept_until.get().is_some()
             || self.local_hand_overs >= MAX_LOCAL_HAND_OVERS;
         (is_worth_it && !must_end).then(|| HandOver {
             left_at: Some(now),
