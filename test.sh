@@ -296,6 +296,7 @@ long_schedules() {
     cargo run --release -p faults -- simulate --seeds 300 --permits 69
     cargo run --release -p faults -- simulate --seeds 2000 --replay
     cargo run --release -p faults -- simulate --seeds 2000 --shared
+    cargo run --release -p faults -- simulate --seeds 2000 --unfair
 }
 long_quorum() { cargo run --release -p faults -- quorum --seeds 1000; }
 long_model() { cargo run --release -p protocol-model; }

@@ -39,25 +39,32 @@ fn main() -> ExitCode {
 /// Runs schedules of several processes and one server. `--once-broken` begins with those that once broke a
 /// promise. `--permits N` gives each key so many, and `--mixed` adds calls for several keys and leaders.
 /// `--replay` makes most calls use `once` and `replay`, and `--shared` makes some calls readers.
+/// `--unfair` makes most calls use `fair = false` on one key.
 /// `--scripts FILE` changes the scripts on the server as a patch of them says.
 fn simulate(mut options: Options) -> Outcome<bool> {
     let mut choice = Choice::read(&mut options, 1000)?;
     if options.flag("--once-broken") {
         choice.first = &ONCE_BROKEN;
     }
-    let flags = ["--mixed", "--replay", "--shared"].map(|name| options.flag(name));
+    let flags = ["--mixed", "--replay", "--shared", "--unfair"].map(|name| options.flag(name));
     let kinds = match (options.number("--permits")?, flags) {
-        (None, [false, false, false]) => Kinds::Plain,
-        (Some(permits), [false, false, false]) => Kinds::Permits(usize::try_from(permits)?),
-        (None, [true, false, false]) => Kinds::Mixed,
-        (None, [false, true, false]) => Kinds::Replay,
-        (None, [false, false, true]) => Kinds::Shared,
-        _ => return Err("use only one of `--permits`, `--mixed`, `--replay` and `--shared`".into()),
+        (None, [false, false, false, false]) => Kinds::Plain,
+        (Some(permits), [false, false, false, false]) => Kinds::Permits(usize::try_from(permits)?),
+        (None, [true, false, false, false]) => Kinds::Mixed,
+        (None, [false, true, false, false]) => Kinds::Replay,
+        (None, [false, false, true, false]) => Kinds::Shared,
+        (None, [false, false, false, true]) => Kinds::Unfair,
+        _ => {
+            return Err(
+                "use only one of `--permits`, `--mixed`, `--replay`, `--shared` and `--unfair`".into()
+            );
+        }
     };
     if let Some(file) = options.value("--scripts")? {
         change_scripts(&fs::read_to_string(&file).map_err(|error| format!("{file}: {error}"))?);
     }
-    let known = "`--once-broken`, `--permits N`, `--mixed`, `--replay`, `--shared`, `--scripts FILE`";
+    let known =
+        "`--once-broken`, `--permits N`, `--mixed`, `--replay`, `--shared`, `--unfair`, `--scripts FILE`";
     options.end(&format!("{known}, {}", Choice::OPTIONS))?;
     let sums = run_all(&choice, |seed, in_words| schedule(seed, kinds, in_words));
     println!("{sums}");

@@ -52,6 +52,16 @@ fn readers_overlap_each_other_and_never_a_writer() {
 }
 
 #[test]
+fn a_lease_that_was_passed_on_is_left_alone_by_its_former_holder() {
+    let passed_on = |seed| {
+        let history = play(&Plan::draw(seed).with(Kinds::Unfair), false);
+        assert!(history.violations.is_empty(), "seed {seed}: {:#?}", history.violations);
+        history.leases_passed_on()
+    };
+    assert!((0..50).map(passed_on).sum::<u64>() >= 100);
+}
+
+#[test]
 fn schedules_that_once_broke_a_promise_keep_it() {
     keep_promises(ONCE_BROKEN);
 }

@@ -105,6 +105,18 @@ async fn body(noted: &Noted, guard: &LockGuard, call: &Call) {
     }
 }
 
+/// Releases the lock, and stalls after the first poll if the call is planned to.
+async fn release(guard: LockGuard, call: &Call) -> Result<(), LockError> {
+    let mut release = pin!(guard.release());
+    if let Some(ms) = call.release_stalls_for {
+        if let Poll::Ready(released) = poll_fn(|context| Poll::Ready(release.as_mut().poll(context))).await {
+            return released;
+        }
+        sleep(Duration::from_millis(ms)).await;
+    }
+    release.await
+}
+
 async fn lead(noted: &Noted, request: LockRequest, call: &Call) -> String {
     let led = request.lead(|guard| async move {
         noted.each(History::term_began);
@@ -190,7 +202,7 @@ async fn make_call(noted: Noted, manager: LockManager, call: Call) -> String {
         }
         // `release` records a completion whatever the function returned.
         noted.each(History::succeeded);
-        let released = guard.release().await;
+        let released = release(guard, &call).await;
         return match ran.and(released) {
             Ok(()) => noted.done(),
             Err(error) => noted.failed(&error),
@@ -207,11 +219,11 @@ async fn make_call(noted: Noted, manager: LockManager, call: Call) -> String {
     }
     noted.each(History::succeeded);
     let released = match call.release_dropped_after {
-        Some(ms) => match timeout(Duration::from_millis(ms), guard.release()).await {
+        Some(ms) => match timeout(Duration::from_millis(ms), release(guard, &call)).await {
             Ok(released) => released,
             Err(_) => return "done".to_owned(),
         },
-        None => guard.release().await,
+        None => release(guard, &call).await,
     };
     match released {
         Ok(()) => noted.done(),

@@ -109,6 +109,7 @@ pub fn schedule(seed: u64, kinds: Kinds, in_words: bool) -> Report {
             ("grants", history.calls.iter().filter(|call| call.granted.is_some()).count() as u64),
             ("replays", history.skips.iter().filter(|skip| skip.replayed.is_some()).count() as u64),
             (READER_OVERLAPS, history.reader_overlaps),
+            ("leases passed on", history.leases_passed_on()),
             ("faults", (history.plan.faults.len() + history.plan.stops.len()) as u64),
             ("commands", history.commands),
             ("s of virtual time", history.now() / 1_000_000),

@@ -21,6 +21,7 @@ use crate::judge::{Held, once::Skip};
 mod disturbances;
 mod keys;
 mod once;
+mod passed_on;
 mod readers;
 
 use keys::KeyWatch;

@@ -119,6 +119,7 @@ impl Net {
             let Some(handled) = self.server.handle_next(link) else { return };
             self.history.handled(link, &handled);
             self.history.first_is_served(&before, &self.server.core.data);
+            self.history.check_renewal(&handled.words);
             self.history.check_new_readers(&handled.words, &self.server.core.data);
             if let Some(link) = self.links.get_mut(&link) {
                 link.heard_at = now;

@@ -58,17 +58,20 @@ pub enum Kinds {
     Replay,
     /// Some calls are readers. The others are plain, which makes them writers.
     Shared,
+    /// Most calls wait for one key with `fair = false`, so that they pass leases on. Some releases stall.
+    Unfair,
 }
 
 impl Kinds {
     /// One of each, with the options by which `faults simulate` runs it.
-    pub const ALL: [(Self, &str); 6] = [
+    pub const ALL: [(Self, &str); 7] = [
         (Self::Plain, ""),
         (Self::Mixed, "--mixed"),
         (Self::Permits(2), "--permits 2"),
         (Self::Permits(66), "--permits 66"),
         (Self::Replay, "--replay"),
         (Self::Shared, "--shared"),
+        (Self::Unfair, "--unfair"),
     ];
 }
 
@@ -97,6 +100,8 @@ pub struct Call {
     pub form: Form,
     /// The future of its release is dropped after this time.
     pub release_dropped_after: Option<u64>,
+    /// The future of its release is not polled for this time after its first poll, while its runtime keeps running.
+    pub release_stalls_for: Option<u64>,
     /// For how long its work is done after a release; `None` if that is not noted.
     pub once: Option<u64>,
     /// The call is to a function with `replay`.
@@ -110,6 +115,23 @@ impl Call {
     pub fn keys(&self) -> impl Iterator<Item = usize> {
         let count = if self.asks == Asks::AllKeys { KEYS } else { 1 };
         (self.key..self.key + count).map(|key| key % KEYS)
+    }
+
+    /// Makes the call one of a crowd on key 0. A lease is only passed on between calls with the same `ttl`.
+    fn make_unfair(&mut self, ttl: u64, may_stall: bool, chance: &mut Chance) {
+        (self.key, self.ttl, self.fair, self.fenced, self.once) = (0, ttl, false, false, None);
+        self.pause_before %= 10;
+        if self.wait == Wait::None {
+            self.wait = Wait::Forever;
+        }
+        // Such a body ends before the next waiter has run, so its release yields.
+        if chance.one_in(2) {
+            self.body.clear();
+        }
+        // The background thread takes over after one to two seconds.
+        if may_stall && chance.one_in(6) {
+            self.release_stalls_for = Some(chance.between(1, 2500));
+        }
     }
 }
 
@@ -222,8 +244,15 @@ impl Plan {
     pub fn with(mut self, kinds: Kinds) -> Self {
         let chance = &mut Chance::new(self.seed, 5);
         let percent_readers = Chance::new(self.seed, 6).pick(&[30, 60, 85]);
+        let longest_ttl = self.ttls().max().unwrap_or(0);
+        // The other schedules have bounds on how long a release may take.
+        let may_stall = !self.is_mild() && !self.is_prompt();
         for call in self.tasks.iter_mut().flat_map(|(_, _, calls)| calls) {
             match kinds {
+                Kinds::Unfair if !chance.one_in(8) => {
+                    call.make_unfair(longest_ttl, may_stall, chance);
+                    continue;
+                }
                 Kinds::Permits(permits @ 2..) => {
                     (self.permits, call.permits, call.fenced) = (permits, permits, false);
                 }
@@ -318,6 +347,7 @@ impl Plan {
     pub fn keeps_leases(&self) -> bool {
         let delays: u64 = self.faults.iter().map(|(_, fault)| fault.delays()).sum();
         !self.blocks()
+            && !self.stalls_releases()
             && self.stops.is_empty()
             && self.faults.iter().all(|(_, fault)| fault.keeps_leases())
             && delays * 2 < self.ttls().min().unwrap_or(0) * MS
@@ -327,6 +357,11 @@ impl Plan {
     /// Whether a body blocks its thread.
     fn blocks(&self) -> bool {
         self.tasks.iter().any(|(_, _, calls)| calls.iter().any(|call| call.blocks.is_some()))
+    }
+
+    /// Whether a release stalls, perhaps until its lease has expired.
+    fn stalls_releases(&self) -> bool {
+        self.tasks.iter().any(|(_, _, calls)| calls.iter().any(|call| call.release_stalls_for.is_some()))
     }
 
     /// The processes whose manager is shut down.
@@ -428,6 +463,7 @@ impl Style {
             form: chance.pick(&[Form::Released, Form::Dropped, Form::Run, Form::Run]),
             once: None,
             replays: false,
+            release_stalls_for: None,
             release_dropped_after: chance.one_in(self.drops).then(|| chance.between(0, 20)),
             blocks: (self.blocks > 0 && chance.one_in(self.blocks))
                 .then(|| chance.between(200, 2 * ttl + 200)),
