@@ -174,8 +174,13 @@ impl Group {
 
     /// Returns the signal that has stopped the command, for as long as the command is stopped.
     pub(super) fn stop_signal(&self) -> Option<i32> {
-        let stopped = WaitIdOptions::STOPPED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
-        waitid(WaitId::Pid(id_of(&self.child)?), stopped).ok()??.stopping_signal()
+        stop_signal_of(id_of(&self.child)?)
+    }
+
+    /// Returns `true` from when the process group has received SIGTSTP until it is resumed, whatever the command has done
+    /// with that signal.
+    pub(super) fn was_told_to_suspend(&self) -> bool {
+        self.witness.as_ref().and_then(Witness::id).and_then(stop_signal_of) == Some(Signal::TSTP.as_raw())
     }
 
     /// Lists the descendants that are in the command's process group, if this system can.
@@ -200,6 +205,11 @@ impl Group {
             terminal.take_back_from(self.pid);
         }
     }
+}
+
+fn stop_signal_of(child: Pid) -> Option<i32> {
+    let stopped = WaitIdOptions::STOPPED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+    waitid(WaitId::Pid(child), stopped).ok()??.stopping_signal()
 }
 
 /// Converts an exit status to the code that a shell would report.

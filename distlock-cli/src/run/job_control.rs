@@ -1,5 +1,7 @@
 //! Handles a stopped command, so that it behaves as if it were in the process group of `distlock run`.
 
+use std::time::{Duration, Instant};
+
 use rustix::process::{Signal, getpid, kill_current_process_group, kill_process};
 
 use super::{
@@ -8,6 +10,9 @@ use super::{
     terminal::{self, REQUESTS},
 };
 
+/// How long a command that catches SIGTSTP keeps the terminal, to restore its settings and stop by itself.
+const SUSPEND_GRACE: Duration = Duration::from_millis(200);
+
 /// The state of job control for one command.
 #[derive(Default)]
 pub(super) struct JobControl {
@@ -15,6 +20,8 @@ pub(super) struct JobControl {
     is_suspended: bool,
     /// Whether the command has requested the terminal before.
     uses_terminal: bool,
+    /// When a Ctrl-Z was first seen that has not stopped the command.
+    told_to_suspend_at: Option<Instant>,
 }
 
 /// The command needs the terminal, and can never get it.
@@ -29,9 +36,18 @@ impl JobControl {
         let Some(terminal) = group.terminal().filter(|_| !self.is_suspended) else { return Ok(()) };
         let is_foreground = terminal.is_foreground(group.id());
         let is_request = |signal| REQUESTS.iter().any(|request| request.as_raw() == signal);
-        if is_foreground && group.stop_signal().is_some_and(|signal| !is_request(signal)) {
-            // Ctrl-Z, which has only reached the command's process group.
-            if may_suspend && terminal::can_suspend() {
+        let has_stopped = group.stop_signal().is_some_and(|signal| !is_request(signal));
+        // A command that catches the signal may be waiting for a child that has stopped.
+        self.told_to_suspend_at = (is_foreground && group.was_told_to_suspend())
+            .then(|| self.told_to_suspend_at.unwrap_or_else(Instant::now));
+        let is_overdue = self.told_to_suspend_at.is_some_and(|at| at.elapsed() >= SUSPEND_GRACE);
+        if is_foreground && (has_stopped || is_overdue) {
+            // Ctrl-Z, which has only reached the command's process group. A command that ignores it would keep running
+            // without renewals.
+            self.told_to_suspend_at = None;
+            let is_ignored =
+                || Process::read(group.id()).is_some_and(|command| command.ignores(Signal::TSTP));
+            if may_suspend && (has_stopped || !is_ignored()) && terminal::can_suspend() {
                 terminal.take_back_from(group.id());
                 self.suspend_job(group, Signal::STOP);
             } else {

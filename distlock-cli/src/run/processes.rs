@@ -45,6 +45,12 @@ impl Process {
         self.ignored & bit(signal) != 0
     }
 
+    /// Returns `true` for an interactive shell. A script may ignore SIGTSTP too, but only a process that moves jobs to the
+    /// foreground has a reason to ignore SIGTTOU as well.
+    pub(super) fn controls_jobs(&self) -> bool {
+        self.ignores(Signal::TSTP) && self.ignores(Signal::TTOU)
+    }
+
     pub(super) fn catches(&self, signal: Signal) -> bool {
         self.caught & bit(signal) != 0
     }

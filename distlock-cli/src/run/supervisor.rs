@@ -4,7 +4,7 @@
 use std::{os::unix::process::ExitStatusExt, pin::pin, process::ExitStatus, time::Duration};
 
 use distlock_core::LockGuard;
-use rustix::process::Signal;
+use rustix::process::{Signal, getpid};
 use tokio::time::{Instant, sleep_until};
 
 use super::{
@@ -243,11 +243,14 @@ impl Supervisor<'_> {
     /// Handles Ctrl-C, Ctrl-\ and a hangup, which bypass this process while the command is in the foreground.
     async fn check_witness(&mut self) {
         let Some(signal) = self.group.witnessed().await else { return };
-        let means_stop = if signal == Signal::HUP {
+        // The witness also receives a signal that this job ignores, because it waits with all signals blocked.
+        let means_stop = if Process::read(getpid()).is_some_and(|own| own.ignores(signal)) {
+            false
+        } else if signal == Signal::HUP {
             self.group.has_lost_terminal()
         } else {
-            // At the prompt of an interactive shell, which ignores SIGTSTP, Ctrl-C only clears the line.
-            !Process::read(self.group.id()).is_some_and(|command| command.ignores(Signal::TSTP))
+            // At the prompt of an interactive shell, Ctrl-C only clears the line.
+            !Process::read(self.group.id()).is_some_and(|command| command.controls_jobs())
         };
         if std::mem::take(&mut self.expects_echo) || !means_stop {
             return;

@@ -2,6 +2,7 @@
 //!
 //! The terminal only signals its foreground group. While that is the command's, `distlock run` would not know that the
 //! command was told to stop. The witness waits for one signal, and exits with that signal's number.
+//! Ctrl-Z stops it, even if the command catches that signal.
 
 use std::{
     ffi::OsString,
@@ -11,7 +12,7 @@ use std::{
 
 use nix::sys::signal::{
     SigSet,
-    Signal::{SIGHUP, SIGINT, SIGQUIT, SIGTERM},
+    Signal::{SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGTSTP},
 };
 use rustix::process::{Pid, Signal, getpid, kill_process};
 use tokio::process::{Child, Command};
@@ -59,6 +60,7 @@ pub(super) fn main(mut args: impl Iterator<Item = OsString>) -> ExitCode {
     if !args.next().and_then(|word| parse_id(word.to_str()?)).is_some_and(exec::die_with) {
         return ExitCode::SUCCESS;
     }
+    let _ = SigSet::from(SIGTSTP).thread_unblock();
     let received = SigSet::from_iter([SIGHUP, SIGINT, SIGQUIT, SIGTERM]).wait();
     ExitCode::from(received.map_or(0, |signal| signal as u8))
 }

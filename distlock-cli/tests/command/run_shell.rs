@@ -235,3 +235,54 @@ async fn the_suspend_key_does_nothing_without_a_shell() {
     enter(&mut screen, "\x1atwo", "then two").await;
     assert_eq!(screen.exited().await, 0);
 }
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_script_that_ignores_the_suspend_key_is_still_interrupted() {
+    if is_ignored(2) {
+        return;
+    }
+    let server = RedisServer::start();
+    // The command outlives the signal, so that `distlock` can see which signals it ignores.
+    let aborts = "trap \"sleep 0.3; exit 0\" INT; echo ready; while :; do sleep 0.02; done";
+    let mut screen = script(&server, &format!("trap '' TSTP; exec $0 run a --once 1h -- sh -c '{aborts}'"));
+    shows(&mut screen, "ready").await;
+    screen.press("\x03").await;
+    assert_eq!(screen.exited().await, 0);
+    assert_eq!(server.keys().await, [""; 0], "the aborted job is not recorded");
+
+    let dies = "trap \"sleep 0.3; trap - INT; kill -INT $$\" INT; echo ready; while :; do sleep 0.02; done";
+    let mut screen = script(&server, &format!("trap '' TSTP; $0 run a -- sh -c '{dies}'; echo went on"));
+    shows(&mut screen, "ready").await;
+    screen.press("\x03").await;
+    assert_eq!(screen.status().await.signal(), Some(2), "{}", screen.text());
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn an_ignored_interrupt_key_does_not_prevent_the_record() {
+    let server = RedisServer::start();
+    let mut screen = script(&server, &format!("trap '' INT; exec $0 run a --once 1h -- {READS}"));
+    enter(&mut screen, "one", "got one").await;
+    screen.press("\x03").await;
+    shows(&mut screen, "^C").await;
+    enter(&mut screen, "two", "then two").await;
+    assert_eq!(screen.exited().await, 0);
+    assert_eq!(server.keys().await.len(), 1, "the job is recorded: {}", screen.text());
+}
+
+#[tokio::test]
+async fn the_suspend_key_suspends_a_command_that_catches_it() {
+    let server = RedisServer::start();
+    let mut screen = shell(&server).await;
+    // Only the inner shell stops, and the outer one waits for it.
+    let command = r#"bash -c 'trap : TSTP; sh -c "read -r a; echo got \$a; read -r b; echo then \$b"; true'"#;
+    screen.press(&format!("$D run a -- {command}\r")).await;
+    eventually(SOON, async || server.has("lock:a").await).await;
+    enter(&mut screen, "one", "got one").await;
+    screen.press("\x1a").await;
+    shows(&mut screen, "Stopped").await;
+    enter(&mut screen, "fg; echo status $?\ntwo", "then two").await;
+    shows(&mut screen, "status 0").await;
+    is_free(&server).await;
+}
