@@ -1,6 +1,6 @@
-//! All events: the lines of `tests/tidy/messages.txt` that begin with a level.
+//! All events: the rows of the table in `docs/monitoring.md`.
 
-const MESSAGES: &str = include_str!("../tidy/messages.txt");
+const PAGE: &str = include_str!("../../docs/monitoring.md");
 /// The files with the tests that produce events.
 const TESTS: [&str; 11] = [
     include_str!("file.rs"),
@@ -16,15 +16,16 @@ const TESTS: [&str; 11] = [
     include_str!("../postgres_connecting/fallback.rs"),
 ];
 
-/// `tidy` checks that the list has every event of the source.
+/// `tidy` checks that the table has every event of the source.
 #[test]
 fn each_event_is_produced_by_a_test() {
     let levels = ["ERROR", "WARN", "INFO", "DEBUG"];
-    let events = MESSAGES.lines().filter_map(|line| line.split_once(' '));
+    let events = PAGE.lines().filter_map(|line| line.strip_prefix("| ")?.split_once(" | `"));
     let events: Vec<_> = events.filter(|(level, _)| levels.contains(level)).collect();
-    for (_, message) in &events {
+    for (_, cells) in &events {
+        let message = cells.split(" |").next().unwrap().trim_matches(['`', ' ']);
         let text = format!("\"{message}\"");
         assert!(TESTS.iter().any(|test| test.contains(&text)), "no test produces {text}");
     }
-    assert!(events.len() > 20, "the list has {} events", events.len());
+    assert!(events.len() > 20, "the table has {} events", events.len());
 }
