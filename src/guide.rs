@@ -11,19 +11,22 @@
 //! - [`migrating`]: coming from Redisson, ShedLock, Lock4j, Spring Integration, redsync or rslock
 //!
 //! # Stores
-//! - [`redis`]: server settings, URLs, TLS, ACLs, Sentinel, Cluster, Redlock and managed Redis
+//! - [`redis`]: server settings, URLs, TLS, ACLs and managed Redis
+//! - [`redis_failover`]: high availability with Sentinel, Cluster or Redlock
 //! - [`postgres`]: locks in PostgreSQL, preventing stale writes, and exactly once
+//! - [`postgres_operations`]: URLs, TLS, connection poolers, the schema, load and backups
 //! - [`file`](mod@file): locks between the processes of one machine, without a server
 //!
 //! # In production
 //! - [`monitoring`]: log events, metrics, alerts and force unlock
 //! - [`troubleshooting`]: symptoms and error messages, with their causes
 //! - [`guarantees`]: what distlock guarantees, under which conditions, and what a crash does
+//! - [`waiting`]: the order of waiters, and what can delay them
 //!
 //! # More pages
 //! These files are in the repository:
 //!
-//! - `CHANGELOG.md`: what is in the release, and what to do when you upgrade
+//! - `CHANGELOG.md`: what is in each release
 //! - `DESIGN.md`: how distlock works, and what it stores on the server
 //! - `distlock-cli/README.md`: the `distlock` command-line tool
 //! - `docs/benchmarks.md`: latency, throughput and memory, compared with other libraries
@@ -31,26 +34,10 @@
 /// Turns a page into a module, and points its links at the other modules.
 ///
 /// Each page defines its links at the end, as in `[locks.md]: locks.md`, for people who read the file.
-/// Markdown uses the first definition of a link, so the definitions here take precedence.
+/// Markdown uses the first definition of a link, so those in `guide-links.md` take precedence.
 macro_rules! page {
     ($(#[$attribute:meta])* $name:ident, $file:literal) => {
-        #[doc = "[DESIGN.md]: crate::guide#more-pages"]
-        #[doc = "[benchmarks.md]: crate::guide#more-pages"]
-        #[doc = "[cli]: crate::guide#more-pages"]
-        #[doc = "[fencing.md]: crate::guide::fencing"]
-        #[doc = "[file.md]: mod@crate::guide::file"]
-        #[doc = "[guarantees.md]: crate::guide::guarantees"]
-        #[doc = "[idempotency.md]: crate::guide::idempotency"]
-        #[doc = "[jobs.md]: crate::guide::jobs"]
-        #[doc = "[locks.md]: crate::guide::locks"]
-        #[doc = "[migrating.md]: crate::guide::migrating"]
-        #[doc = "[monitoring.md]: crate::guide::monitoring"]
-        #[doc = "[postgres.md]: crate::guide::postgres"]
-        #[doc = "[redis.md]: crate::guide::redis"]
-        #[doc = "[testing.md]: crate::guide::testing"]
-        #[doc = "[troubleshooting.md]: crate::guide::troubleshooting"]
-        #[doc = "[tutorial.md]: crate::guide::tutorial"]
-        #[doc = "[using.md]: crate::guide::using"]
+        #[doc = include_str!("guide-links.md")]
         #[doc = ""]
         #[doc = include_str!($file)]
         $(#[$attribute])*
@@ -89,16 +76,19 @@ page!(
 );
 page!(migrating, "../docs/migrating.md");
 page!(redis, "../docs/redis.md");
+page!(redis_failover, "../docs/redis-failover.md");
 page!(
     // The page's code needs sqlx and diesel, so `tests/drivers` compiles it.
     #[cfg(not(doctest))]
     postgres,
     "../docs/postgres.md"
 );
+page!(postgres_operations, "../docs/postgres-operations.md");
 page!(file, "../docs/file.md");
 page!(monitoring, "../docs/monitoring.md");
 page!(troubleshooting, "../docs/troubleshooting.md");
 page!(guarantees, "../docs/guarantees.md");
+page!(waiting, "../docs/waiting.md");
 page!(fencing, "../docs/fencing.md");
 
 // The hidden names below keep existing links working.
@@ -109,7 +99,7 @@ pub use self::{monitoring as operations, redis as servers};
 #[doc(hidden)]
 pub mod recipes {}
 
-/// The steps for an upgrade are in `CHANGELOG.md`.
+/// The steps for an upgrade are in `UPGRADING.md`, in the repository.
 #[doc(hidden)]
 pub mod upgrading {}
 

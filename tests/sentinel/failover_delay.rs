@@ -96,9 +96,9 @@ async fn a_release_hands_the_key_to_nobody_during_the_delay() {
     waiter.join().unwrap();
 }
 
-/// Runs the commands that docs/redis.md prescribes after a manual failover.
+/// Runs the commands that docs/redis-failover.md prescribes after a manual failover.
 async fn close_connections_as_documented(server: &RedisServer) {
-    let page = include_str!("../../docs/redis.md");
+    let page = include_str!("../../docs/redis-failover.md");
     let advice = page.split("\n- ").find(|item| item.starts_with("After a manual failover")).unwrap();
     for command in advice.split('`').filter(|code| code.starts_with("CLIENT KILL")) {
         server.command::<()>(&command.split_whitespace().collect::<Vec<_>>()).await;

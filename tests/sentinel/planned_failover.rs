@@ -36,7 +36,7 @@ async fn demote_old_primary(watched: &Watched) {
     }
 }
 
-/// Follows "Planned failover" in docs/redis.md.
+/// Follows "Planned failover" in docs/redis-failover.md.
 async fn the_checklist_repeats_no_payment(replicas: u32) {
     let watched = start().await;
     let payments = Payments::start(&url(&watched, replicas)).await;

@@ -3,6 +3,7 @@
 
 mod imports;
 mod layers;
+mod links;
 mod messages;
 mod metrics;
 mod packages;
@@ -39,6 +40,13 @@ fn files(folder: &str, ending: &str) -> BTreeMap<String, String> {
         }
     }
     found
+}
+
+/// The pages of `docs/`, without symbolic links to them.
+fn manual() -> BTreeMap<String, String> {
+    let mut pages = files("docs", ".md");
+    pages.retain(|file, _| !root().join(file).is_symlink());
+    pages
 }
 
 #[track_caller]

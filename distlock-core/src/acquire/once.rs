@@ -5,7 +5,8 @@
 //! something happens to the key, and shares the result with the others. The store wakes each runtime's
 //! contender when the record is stored.
 //!
-//! Before any of that, the call reads the record once. On Redis, the same request also acquires a free key.
+//! Before any of that, the call reads the record once. On Redis and PostgreSQL, the same request also
+//! acquires a free key.
 
 use std::future::pending;
 

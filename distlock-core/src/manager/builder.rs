@@ -65,7 +65,7 @@ impl LockManager {
     /// | `create_schema` | PostgreSQL |
     ///
     /// A PostgreSQL URL also takes libpq's parameters, such as `sslmode`, and reads the `PG*` environment
-    /// variables. `distlock::guide::postgres` lists them. These parameters configure a Redis connection:
+    /// variables. `distlock::guide::postgres_operations` lists them. These parameters configure a Redis connection:
     ///
     /// | Parameter | Meaning |
     /// | --- | --- |

@@ -247,7 +247,7 @@ impl LockManagerBuilder {
     ///
     /// To protect the completion records of [`once`](crate::LockRequest::once), set `count` to the number of
     /// replicas. No lock is then granted while a replica is down. With a lower value, even a planned Sentinel
-    /// failover can lose records, unless you pause writes as `distlock::guide::redis` describes.
+    /// failover can lose records, unless you pause writes as `distlock::guide::redis_failover` describes.
     ///
     /// # Examples
     /// ```no_run

@@ -146,8 +146,8 @@ pub enum StoreErrorKind {
     /// Fewer than the required number of [`replicas`](crate::LockManagerBuilder::replicas) acknowledged the
     /// write. A new lock is released again, and a renewal counts as failed.
     ///
-    /// Usually a replica is down or lagging. Retry later. Read `distlock::guide::redis` before you lower
-    /// `replicas`, because a failover can then lose completion records.
+    /// Usually a replica is down or lagging. Retry later. Read `distlock::guide::redis_failover` before
+    /// you lower `replicas`, because a failover can then lose completion records.
     NotReplicated,
     /// The server rejected the command, and retrying will not help. The command was not executed, unless
     /// [`outcome_unknown`](StoreError::outcome_unknown) returns `true`.

@@ -165,7 +165,7 @@ pub use service::IdempotencyService;
 ///
 /// **A Redis failover can lose the latest records, even if it is planned.** A retry then runs the handler
 /// again, usually without a warning, and `failover_delay` does not prevent that. Pause writes before you run
-/// `SENTINEL FAILOVER`, as the checklist in `distlock::guide::redis` shows. That page also explains how the
+/// `SENTINEL FAILOVER`, as the checklist in `distlock::guide::redis_failover` shows. That page also explains how the
 /// `replicas` setting protects records from a crash of the primary.
 ///
 /// **A Redis server that evicts keys drops completion records first,** because they are rarely read. A retry

@@ -100,7 +100,7 @@ async fn start(kind: &str, lasts: Duration, seed: u64, directory: &Path) -> Outc
             Soak { load, ..soak }.run(&url, servers).await
         }
         "sentinel" => {
-            // What docs/redis.md has against failovers that forget leases.
+            // What docs/redis-failover.md has against failovers that forget leases.
             let (settings, of_servers, long_ttl): (_, &[&str], _) = match seed % 3 {
                 // No ttl is above the delay.
                 0 => (

@@ -1,0 +1,188 @@
+//! Every link between the pages leads to a file and a section, on GitHub and in rustdoc.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    env, fs,
+    path::PathBuf,
+};
+
+use crate::{manual, none, root, text};
+
+/// The pages outside `docs/` whose links are checked.
+const OTHER_PAGES: [&str; 7] = [
+    "README.md",
+    "CHANGELOG.md",
+    "CONTRIBUTING.md",
+    "DESIGN.md",
+    "SECURITY.md",
+    "UPGRADING.md",
+    "distlock-cli/README.md",
+];
+
+/// The definitions that replace those of the pages in rustdoc.
+const RUSTDOC_LINKS: &str = "src/guide-links.md";
+
+/// The only page of `docs/` that is not a module of `distlock::guide`.
+const NO_MODULE: &str = "docs/benchmarks.md";
+
+/// Returns the lines of a page that are not in code blocks, with their numbers.
+fn prose(page: &str) -> impl Iterator<Item = (usize, &str)> {
+    let mut is_code = false;
+    (1..).zip(page.lines()).filter(move |(_, line)| {
+        let is_fence = line.trim_start().starts_with("```");
+        is_code ^= is_fence;
+        !is_code && !is_fence
+    })
+}
+
+/// Returns the anchors that GitHub gives the headings of a page.
+fn anchors(page: &str) -> Vec<String> {
+    let headings = prose(page).filter(|(_, line)| line.starts_with('#'));
+    let name = |line: &str| line.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+    headings
+        .map(|(_, line)| name(line).replace(|c: char| !c.is_alphanumeric() && !"-_".contains(c), ""))
+        .collect()
+}
+
+/// Splits `[label]: target`.
+fn definition(line: &str) -> Option<(&str, &str)> {
+    line.strip_prefix('[')?.split_once("]: ")
+}
+
+/// Returns the target on GitHub of a label such as `jobs.md` or `jobs#leader-election`.
+fn target_on_github(label: &str) -> String {
+    let (page, anchor) = split_label(label);
+    match page {
+        "cli" => format!("../distlock-cli/README.md{anchor}"),
+        _ if page == page.to_uppercase() => format!("../{page}.md{anchor}"),
+        _ => format!("{page}.md{anchor}"),
+    }
+}
+
+/// Returns the target of a label in rustdoc.
+fn target_in_rustdoc(label: &str) -> String {
+    let (page, anchor) = split_label(label);
+    let file = format!("docs/{page}.md");
+    if file == NO_MODULE || !root().join(file).exists() {
+        return "crate::guide#more-pages".to_owned();
+    }
+    // `file` is also the name of a macro.
+    let kind = if page == "file" { "mod@" } else { "" };
+    format!("{kind}crate::guide::{}{anchor}", page.replace('-', "_"))
+}
+
+/// Splits a label into the name of the page, and the anchor with its `#`.
+fn split_label(label: &str) -> (&str, &str) {
+    let (page, anchor) = label.split_at(label.find('#').unwrap_or(label.len()));
+    (page.trim_end_matches(".md"), anchor)
+}
+
+/// Returns the labels of other pages that a line refers to.
+fn labels(line: &str) -> impl Iterator<Item = &str> {
+    let brackets = line.split('[').skip(1).filter_map(|rest| rest.split_once(']').map(|parts| (rest, parts)));
+    brackets.filter_map(move |(rest, (name, after))| {
+        // In `[jobs.md][label]`, the next bracket follows directly, and the first one only has the text.
+        let is_text = after.starts_with('(') || after.is_empty() && line.contains(&format!("[{rest}["));
+        let names_page = !name.contains(' ') && (name.contains(".md") || name.contains('#') || name == "cli");
+        (names_page && !is_text).then_some(name)
+    })
+}
+
+#[test]
+fn every_link_leads_to_a_file_and_a_section() {
+    let others = OTHER_PAGES.map(|page| (page.to_owned(), text(page)));
+    let pages: BTreeMap<_, _> = manual().into_iter().chain(others).collect();
+    let mut complaints = Vec::new();
+    for (file, page) in &pages {
+        for (number, line) in prose(page) {
+            let line: String = line.split('`').step_by(2).collect();
+            let inline = line.split("](").skip(1).filter_map(|rest| rest.split(')').next());
+            // Only definitions can be replaced for rustdoc.
+            if file.starts_with("docs/") && inline.clone().any(|target| target.contains(".md")) {
+                complaints.push(format!("{file}:{number}: link to another page as `[text][page#section]`"));
+            }
+            let defined = definition(&line).map(|(_, target)| target);
+            for target in inline.chain(defined).filter(|target| !target.contains("://")) {
+                let (path, anchor) = target.split_once('#').unwrap_or((target, ""));
+                let own_folder = &file[..file.rfind('/').map_or(0, |at| at + 1)];
+                let folder = if path.starts_with("../") { "" } else { own_folder };
+                let path = if path.is_empty() {
+                    file.clone()
+                } else {
+                    format!("{folder}{}", path.trim_start_matches("../"))
+                };
+                let has_anchor = |page: &String| anchors(page).iter().any(|own| own == anchor);
+                if !root().join(&path).exists()
+                    || !anchor.is_empty() && !pages.get(&path).is_some_and(has_anchor)
+                {
+                    complaints.push(format!("{file}:{number}: the link to {target} leads nowhere"));
+                }
+            }
+        }
+    }
+    none(complaints);
+}
+
+/// Returns the labels of other pages that a page uses.
+fn used_labels(page: &str) -> BTreeSet<String> {
+    let lines = prose(page).filter(|(_, line)| definition(line).is_none());
+    let lines = lines.map(|(_, line)| line.split('`').step_by(2).collect::<String>());
+    lines.flat_map(|line| labels(&line).map(str::to_owned).collect::<Vec<_>>()).collect()
+}
+
+/// Returns what has to change in `file`, so that it defines exactly these labels of pages.
+fn changes(file: &str, labels: &BTreeSet<String>, target: fn(&str) -> String) -> Vec<String> {
+    let text = text(file);
+    let is_link_to_page = |line: &&str| definition(line).is_some_and(|(_, target)| !target.contains("://"));
+    let defined: BTreeSet<_> = text.lines().filter(is_link_to_page).map(str::to_owned).collect();
+    let needed: BTreeSet<_> = labels.iter().map(|label| format!("[{label}]: {}", target(label))).collect();
+    let missing = needed.difference(&defined).map(|line| format!("{file}: add {line}"));
+    missing.chain(defined.difference(&needed).map(|line| format!("{file}: remove {line}"))).collect()
+}
+
+#[test]
+fn every_label_is_defined_for_github_and_for_rustdoc() {
+    let mut complaints = Vec::new();
+    let mut in_rustdoc = BTreeSet::new();
+    for (file, page) in manual() {
+        let labels = used_labels(&page);
+        complaints.extend(changes(&file, &labels, target_on_github));
+        if file != NO_MODULE {
+            in_rustdoc.extend(labels);
+        }
+    }
+    complaints.extend(changes(RUSTDOC_LINKS, &in_rustdoc, target_in_rustdoc));
+    none(complaints);
+}
+
+/// rustdoc does not check anchors, and renames a heading whose anchor it needs for itself.
+#[test]
+#[ignore = "`.ci/run` runs it after `cargo doc`"]
+fn every_link_in_the_built_guide_leads_to_a_section() {
+    let target = env::var_os("CARGO_TARGET_DIR").map_or_else(|| root().join("target"), PathBuf::from);
+    let folder = target.join("doc/distlock");
+    let read = |file: &PathBuf| {
+        fs::read_to_string(file).unwrap_or_else(|error| panic!("{}: {error}", file.display()))
+    };
+    let modules = manual().into_keys().filter(|file| file != NO_MODULE);
+    let modules = modules.map(|file| file.replace("docs/", "guide/").replace(".md", "").replace('-', "_"));
+
+    let (mut checked, mut complaints) = (0, Vec::new());
+    for module in modules.chain([String::new()]) {
+        let file = folder.join(&module).join("index.html");
+        for link in read(&file).split("href=\"").skip(1).filter_map(|rest| rest.split('"').next()) {
+            let (path, anchor) = link.split_once('#').unwrap_or((link, ""));
+            if link.contains("://") || anchor.is_empty() || !(path.is_empty() || path.ends_with("index.html"))
+            {
+                continue;
+            }
+            let target = if path.is_empty() { file.clone() } else { folder.join(&module).join(path) };
+            checked += 1;
+            if !read(&target).contains(&format!("id=\"{anchor}\"")) {
+                complaints.push(format!("distlock/{module}: the link to {link} leads nowhere"));
+            }
+        }
+    }
+    none(complaints);
+    assert!(checked > 100, "only {checked} links were found");
+}
