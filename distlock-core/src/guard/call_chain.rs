@@ -127,7 +127,7 @@ pub(crate) fn has_lease(manager: &Arc<ManagerState>, predicate: impl Fn(&Lease) 
 /// This is not left until a ticket is requested, because the guard can be used in another call chain by then, such as
 /// that of a task that the function has spawned.
 pub(super) fn link(manager: &Arc<ManagerState>, lease: &Arc<Lease>, function: Option<FunctionId>) {
-    let Some(state) = &lease.grant else { return };
+    let Some(state) = &lease.ticket else { return };
     for frame in frames(manager).filter(|frame| !Arc::ptr_eq(&frame.lease, lease)) {
         let relation = match (frame.is_inherited, Some(frame.function) == function) {
             (true, _) => Relation::DetachedCaller,
@@ -136,7 +136,7 @@ pub(super) fn link(manager: &Arc<ManagerState>, lease: &Arc<Lease>, function: Op
         };
         state.add_neighbour(&frame.lease, relation);
         // The guard of an outer attribute is used inside the inner attributes too.
-        if let (Relation::SameFunction, Some(outer)) = (relation, &frame.lease.grant) {
+        if let (Relation::SameFunction, Some(outer)) = (relation, &frame.lease.ticket) {
             outer.add_neighbour(lease, relation);
         }
     }
@@ -156,7 +156,7 @@ pub(super) fn around_commit(manager: &Arc<ManagerState>) -> impl Iterator<Item =
 #[cfg(feature = "replay")]
 pub(crate) fn depend_on_replayed_work(manager: &Arc<ManagerState>) {
     for frame in frames(manager).filter(|frame| frame.lease.options.once.is_some()) {
-        if let Some(state) = &frame.lease.grant {
+        if let Some(state) = &frame.lease.ticket {
             // Another call has committed the result, with settings that this call cannot see.
             let run = state.grant.database.latest_run();
             state.add_commit(run.until_restart(), run.until_restart());

@@ -65,7 +65,7 @@ impl LockGuard {
         result: &'a str,
     ) -> LateRecordOnDrop<'a> {
         // On PostgreSQL, the failover or crash that lost the lease may have lost the work's commit too.
-        let is_needed = self.allows_late_record && self.lease.grant.is_none();
+        let is_needed = self.allows_late_record && self.lease.ticket.is_none();
         LateRecordOnDrop { guard: self, window, result, finished: Moment::now(), is_needed }
     }
 }

@@ -65,13 +65,13 @@ impl LockGuard {
     /// Returns the state of the guard's ticket, if the lock is in PostgreSQL.
     #[cfg(feature = "replay")]
     pub(crate) fn ticket_state(&self) -> Option<&crate::engine::lease::TicketState> {
-        self.lease.grant.as_deref()
+        self.lease.ticket.as_deref()
     }
 
     /// Marks the guard of an attribute with `once` and `guard`, so that another guard's `commit_done` does not record it.
     #[doc(hidden)]
     pub fn mark_as_named(&self) {
-        if let Some(state) = &self.lease.grant {
+        if let Some(state) = &self.lease.ticket {
             state.is_named.store(true, Relaxed);
         }
     }
@@ -133,7 +133,7 @@ impl LockGuard {
     async fn store_record(&self, window: Duration, result: &str) -> Result<(), LockError> {
         let lease @ Lease { key, owner, options, .. } = &*self.lease;
         #[cfg(feature = "postgres")]
-        if let Some(state) = &lease.grant {
+        if let Some(state) = &lease.ticket {
             use crate::engine::lease::{Recorder, stricter};
             match state.recorder() {
                 Recorder::Library => {}

@@ -64,8 +64,8 @@ pub(crate) struct Lease {
     pub(crate) key: Key,
     pub(crate) owner: OwnerToken,
     pub(crate) fence: Option<FencingToken>,
-    /// Set if the lease has a ticket.
-    pub(crate) grant: Option<Box<TicketState>>,
+    /// Set if the store can check the lease inside a user's transaction.
+    pub(crate) ticket: Option<Box<TicketState>>,
     pub(crate) options: Options,
     /// When this process learned of the grant.
     pub(crate) granted: Moment,
@@ -151,7 +151,7 @@ impl Lease {
             key: key.at_permit(grant.permit),
             owner: owner.token,
             fence: grant.fence,
-            grant: checkable.map(|grant| Box::new(TicketState::new(grant))),
+            ticket: checkable.map(|grant| Box::new(TicketState::new(grant))),
             options: *options,
             granted: now,
             owner_state: OwnerState { stage: Stage::Holding, ..owner.state },

@@ -73,7 +73,7 @@ impl Lease {
         let is_worth_it = self.remaining(now) > lasts / 2;
         let must_end = self.owner_state.in_doubt
             // The previous holder's ticket would still pass its check while the next holder runs.
-            || self.grant.is_some()
+            || self.ticket.is_some()
             || self.is_completing()
             // Even if `at_least` has elapsed since the hold ended, an in-flight renewal would release the token.
             || self.kept_until.get().is_some()

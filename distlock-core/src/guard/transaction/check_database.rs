@@ -35,7 +35,7 @@ impl LockManager {
     /// ```
     pub async fn check_database<P: SqlExecutor>(&self, mut pool: P) -> Result<(), LockError> {
         let guard = self.lock(format!("distlock-probe:{}", sys::random_uuid())).acquire().await?;
-        let checked = if guard.leases().all(|lease| lease.grant.is_some()) {
+        let checked = if guard.leases().all(|lease| lease.ticket.is_some()) {
             let checked =
                 guard.run(async { pool.query_text(CHECK_QUERY, &[Some(&guard.ticket())]).await }).await?;
             checked.map(drop).map_err(|error| explain::<P>(error, guard.key()))

@@ -24,7 +24,7 @@ pub(super) struct Record {
 
 impl Record {
     pub(super) fn leave_to_transaction(&self, progress: Progress) {
-        if let Some(state) = &self.lease.grant {
+        if let Some(state) = &self.lease.ticket {
             state.leave_record_to_transaction(progress);
         }
     }
@@ -33,7 +33,7 @@ impl Record {
 impl<'a> CheckedLocks<'a> {
     /// Collects the locks that the guard's function runs under. Returns `None` if the guard is not in PostgreSQL.
     pub(super) fn of(guard: &'a LockGuard) -> Option<Self> {
-        let state = guard.lease.grant.as_deref()?;
+        let state = guard.lease.ticket.as_deref()?;
         Some(Self { guard, state, others: state.running_neighbours() })
     }
 
@@ -75,7 +75,7 @@ impl<'a> CheckedLocks<'a> {
     /// that has no guard to commit it with.
     pub(super) fn records(&self) -> Vec<Record> {
         let has_guard =
-            |lease: &Lease| lease.grant.as_ref().is_some_and(|state| state.is_named.load(Relaxed));
+            |lease: &Lease| lease.ticket.as_ref().is_some_and(|state| state.is_named.load(Relaxed));
         let others = self.function_onces().skip(1).filter(|lease| !has_guard(lease));
         let leases = self.first_once().into_iter().chain(others);
         leases.map(|lease| Record { lease: Arc::clone(lease), takes_result: false }).collect()
@@ -84,7 +84,7 @@ impl<'a> CheckedLocks<'a> {
     /// Returns whether a `commit_done` through another guard of the function may have committed unnoticed.
     pub(super) fn has_other_commit_in_doubt(&self, records: &[Record]) -> bool {
         let is_other = |lease: &&Arc<Lease>| !records.iter().any(|record| Arc::ptr_eq(&record.lease, lease));
-        let mut others = self.function_onces().filter(is_other).filter_map(|lease| lease.grant.as_ref());
+        let mut others = self.function_onces().filter(is_other).filter_map(|lease| lease.ticket.as_ref());
         others.any(|state| matches!(state.recorder(), Recorder::Transaction(Progress::InDoubt)))
     }
 
@@ -93,7 +93,7 @@ impl<'a> CheckedLocks<'a> {
         let needs_for_now = if may_be_open { run.until_restart() } else { run.until_commit_is_lost() };
         let leases = self.guard.leases().chain(self.others.iter().map(|(lease, _)| &**lease));
         let onces = leases.filter(|lease| lease.options.once.is_some());
-        for state in onces.filter_map(|lease| lease.grant.as_ref()) {
+        for state in onces.filter_map(|lease| lease.ticket.as_ref()) {
             state.add_commit(run.until_commit_is_lost(), needs_for_now);
         }
     }

@@ -295,7 +295,7 @@ impl<T: SqlTransaction> Checked<'_, T> {
 fn assign_result<V: CommitValue>(records: &mut [Record], value: &V) -> Option<String> {
     let mut result = None;
     for (place, record) in records.iter_mut().enumerate() {
-        let replay = record.lease.grant.as_ref().and_then(|state| state.replay.get());
+        let replay = record.lease.ticket.as_ref().and_then(|state| state.replay.get());
         let replay = replay.filter(|replay| place == 0 || replay.value_type == std::any::type_name::<V>());
         let json = replay.and_then(|replay| value.to_json(replay.max_bytes));
         record.takes_result = json.is_some();
@@ -307,7 +307,7 @@ fn assign_result<V: CommitValue>(records: &mut [Record], value: &V) -> Option<St
 /// Returns what `distlock.done` has stored in a record with `replay`.
 #[cfg(feature = "replay")]
 fn payload(record: &Record, json: Option<&str>) -> Option<String> {
-    let fingerprint = &record.lease.grant.as_ref()?.replay.get()?.fingerprint;
+    let fingerprint = &record.lease.ticket.as_ref()?.replay.get()?.fingerprint;
     Some(match json.filter(|_| record.takes_result) {
         Some(json) => format!("{fingerprint}\n{json}"),
         None => fingerprint.clone(),

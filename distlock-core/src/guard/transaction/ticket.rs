@@ -104,7 +104,7 @@ impl CheckedLocks<'_> {
         let mut leases: Vec<_> = self.leases().collect();
         leases.sort_by_key(|(lease, _)| !is_first(lease));
         for (lease, relation) in leases {
-            let Some(state) = &lease.grant else { return ANOTHER_STORE.to_owned() };
+            let Some(state) = &lease.ticket else { return ANOTHER_STORE.to_owned() };
             let record = records.iter().find(|record| std::ptr::eq(&raw const *record.lease, lease));
             ticket.push_str(match relation {
                 None => ",",
@@ -134,7 +134,7 @@ fn window_ms(lease: &Lease) -> u128 {
 
 #[cfg(feature = "replay")]
 fn fingerprint(lease: &Lease) -> &str {
-    lease.grant.as_ref().and_then(|state| state.replay.get()).map_or("", |replay| &replay.fingerprint)
+    lease.ticket.as_ref().and_then(|state| state.replay.get()).map_or("", |replay| &replay.fingerprint)
 }
 
 #[cfg(not(feature = "replay"))]
