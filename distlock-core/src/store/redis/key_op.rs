@@ -20,7 +20,7 @@ use super::{
     connect::{single::Connections, wire::Connection},
     errors::{Denial, breaks_connection, classify, explain_denial},
     keys::RedisKey,
-    permit_hints::PermitHints,
+    permits::hints::PermitHints,
     script::{OWNED_WITH_WAITERS, Script, millis},
     settings::{RedisSettings, Role},
 };

@@ -7,16 +7,14 @@
 //!   [`commands`] has the lease commands that do not use the queue, and [`holders`] inspects, lists and
 //!   force-unlocks keys. [`once`] combines the steps of a call with `once`, and [`readers`] has the
 //!   operations of a call with `shared`.
-//! - [`permits`] has the cheap paths of a semaphore, for which [`permit_hints`] picks the permits to try.
-//!   [`permit_set`] has the permits from 64 upwards.
+//! - [`permits`] has the operations of a semaphore.
 //! - [`diagnose`] checks the server on demand.
 //! - [`key_op`] sends the commands of one such operation. [`connect`] opens the connections, and [`trust`]
 //!   tracks whether their replies can be used.
 //! - [`check`] verifies that the server is suitable for locks. [`grant_delay`] computes when a restarted
 //!   server or a new primary may grant leases again.
 //! - [`waiters`] tracks this process's queued owners. [`channel`] dispatches the server's push messages to
-//!   them, and [`subscriptions`] detects proxies that break pub/sub. [`cutoffs`] tracks which waiting readers
-//!   are ahead of the first writer.
+//!   them, and [`subscriptions`] detects proxies that break pub/sub.
 //! - [`settings`] has the store's settings, and `credentials` supports rotating user names and passwords.
 //! - [`script`] has the Lua scripts, [`keys`] the Redis key names, and `tls` the TLS configuration.
 //!   [`queue_entry`] reads wait queue entries. [`errors`] classifies errors and parses cluster redirects.
@@ -210,7 +208,6 @@ mod commands;
 pub(crate) mod connect;
 #[cfg(feature = "credentials")]
 mod credentials;
-mod cutoffs;
 mod diagnose;
 mod errors;
 mod grant_delay;
@@ -218,8 +215,6 @@ mod holders;
 mod key_op;
 mod keys;
 mod once;
-mod permit_hints;
-mod permit_set;
 mod permits;
 mod queue;
 mod queue_entry;

@@ -18,7 +18,7 @@ use super::{
     errors::{Denial, nonsense},
     key_op::{Inner, KeyOp, Result, SEEN_TTL},
     keys::RedisKey,
-    permit_set::is_set_command_denied,
+    permits::set::is_set_command_denied,
     queue_entry::READER_PERMITS,
     script::{Script, millis},
     waiters::Waiters,

@@ -8,7 +8,7 @@ use super::{
     commands::{AcquireArgs, wrong_type_as_not_owned},
     key_op::{KeyOp, Result},
     keys::KEY_PERMITS,
-    permit_hints::OwnerStage,
+    permits::hints::OwnerStage,
     queue::QueueStatus,
     script::OwnerArg,
 };

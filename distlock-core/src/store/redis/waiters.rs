@@ -21,9 +21,9 @@ use tokio::{
 };
 
 use super::{
-    cutoffs::Cutoffs,
     keys::RedisKey,
     queue_entry::{READER_PERMITS, permits_in_entry},
+    readers::cutoffs::Cutoffs,
 };
 use crate::{
     store::{Acquired, HandOver, Hint, HintFuture, Store, cache::TtlCache},

@@ -14,23 +14,23 @@ const CUTOFF_TTL: Duration = Duration::from_secs(5);
 
 /// A time before which no waiting writer arrived, on both clocks.
 #[derive(Clone, Copy)]
-pub(super) struct Cutoff {
-    pub(super) local: Instant,
-    pub(super) server_us: u64,
+pub(in crate::store::redis) struct Cutoff {
+    pub(in crate::store::redis) local: Instant,
+    pub(in crate::store::redis) server_us: u64,
 }
 
 /// The latest cutoff of each key.
 #[derive(Default)]
-pub(super) struct Cutoffs(TtlCache<Key, Cutoff>);
+pub(in crate::store::redis) struct Cutoffs(TtlCache<Key, Cutoff>);
 
 impl Cutoffs {
-    pub(super) fn get(&self, key: &Key) -> Option<Cutoff> {
+    pub(in crate::store::redis) fn get(&self, key: &Key) -> Option<Cutoff> {
         self.0.get(key, Instant::now)
     }
 
     /// Records the cutoff from a grant. The reader began to wait at `since`, which the server took for
     /// `arrival_us`.
-    pub(super) fn record(&self, key: &Key, server_us: u64, since: Instant, arrival_us: u64) {
+    pub(in crate::store::redis) fn record(&self, key: &Key, server_us: u64, since: Instant, arrival_us: u64) {
         let lead = Duration::from_micros(server_us.saturating_sub(arrival_us));
         let Some(local) = since.checked_add(lead) else { return };
         // A slower request reports the same writer as earlier. That must not exclude readers that already have a turn.

@@ -1,7 +1,10 @@
 //! The operations of a read-write lock, which all run `lua/readers.lua`. That script documents the protocol.
 //!
 //! A reader acquires and waits through [`queue`](super::queue), like the holder of a permit. A writer only uses this
-//! module if it has to poll while readers hold the key.
+//! module if it has to poll while readers hold the key. [`cutoffs`] tracks which waiting readers are ahead of
+//! the first writer.
+
+pub(super) mod cutoffs;
 
 use std::time::Duration;
 

@@ -4,7 +4,7 @@ use std::{collections::HashMap, sync::atomic::Ordering, time::Duration};
 
 use redis::{Cmd, FromRedisValue, ToRedisArgs, Value, cmd};
 
-use super::{
+use crate::store::redis::{
     commands::owned,
     key_op::{KeyOp, Result, is_refused},
     keys::{KEY_PERMITS, RedisKey},
@@ -20,20 +20,20 @@ const MAX_AGE_MS: f64 = 68_719_476_736.0;
 
 impl KeyOp {
     /// Returns whether the semaphore has permits in the set.
-    pub(super) fn has_permit_set(&self) -> bool {
+    pub(in crate::store::redis) fn has_permit_set(&self) -> bool {
         self.key.permits() > KEY_PERMITS
     }
 
     /// Sends an owner's first request in the short form. Returns the same as the queue script, or `None` if the
     /// request needs the long form.
-    pub(super) async fn request_from_set(&self, entry: &str) -> Result<Option<Value>> {
+    pub(in crate::store::redis) async fn request_from_set(&self, entry: &str) -> Result<Option<Value>> {
         let keys = RedisKey::permit_set_keys(&self.key);
         let reply = self.script(Script::PermitSet, &keys, ("request", 0, "", entry)).await?;
         Ok(Some(reply).filter(|reply| *reply != Value::Int(NEEDS_LONG_FORM)))
     }
 
     /// Runs the long form of a request or a release, with the arguments of the queue script.
-    pub(super) async fn run_queue_with_set<T: FromRedisValue>(
+    pub(in crate::store::redis) async fn run_queue_with_set<T: FromRedisValue>(
         &self,
         is_request: bool,
         args: impl ToRedisArgs,
@@ -45,14 +45,22 @@ impl KeyOp {
     }
 
     /// Releases the owner's permit in the set, and hands it to the first waiter. `owner` is the owner token or its ID.
-    pub(super) async fn release_from_set(&self, owner: impl ToRedisArgs, entries: &[String]) -> Result<bool> {
+    pub(in crate::store::redis) async fn release_from_set(
+        &self,
+        owner: impl ToRedisArgs,
+        entries: &[String],
+    ) -> Result<bool> {
         let keys = [RedisKey::permit_set(&self.key), RedisKey::waiters(&self.key)];
         self.script(Script::PermitSet, &keys, ("release", self.key.permit(), owner, "", entries)).await
     }
 
     /// Releases the owner's permit in the set without handing it to a waiter. With `keep`, the permit stays taken
     /// for that long.
-    pub(super) async fn leave_set(&self, owner: OwnerToken, keep: Option<Duration>) -> Result<bool> {
+    pub(in crate::store::redis) async fn leave_set(
+        &self,
+        owner: OwnerToken,
+        keep: Option<Duration>,
+    ) -> Result<bool> {
         match keep {
             Some(rest) => {
                 self.run_on_set("renew", owner, (millis(rest), OwnerArg(owner.placeholder()))).await
@@ -61,7 +69,11 @@ impl KeyOp {
         }
     }
 
-    pub(super) async fn renew_in_set(&self, owner: OwnerToken, ttl: Duration) -> Result<bool> {
+    pub(in crate::store::redis) async fn renew_in_set(
+        &self,
+        owner: OwnerToken,
+        ttl: Duration,
+    ) -> Result<bool> {
         self.run_on_set("renew", owner, millis(ttl)).await
     }
 
@@ -72,7 +84,7 @@ impl KeyOp {
     }
 
     /// Reads the holder of the permit that the key specifies.
-    pub(super) async fn holder_in_set(&self) -> Result<Option<Holder>> {
+    pub(in crate::store::redis) async fn holder_in_set(&self) -> Result<Option<Holder>> {
         let (set, permit) = (RedisKey::permit_set(&self.key), self.key.permit());
         let owner =
             cmd("ZRANGE").arg((set, permit, format!("({}", permit + 1), "BYSCORE", "WITHSCORES")).take();
@@ -87,18 +99,21 @@ impl KeyOp {
     /// Returns the holders in the set, if the semaphore has one.
     ///
     /// A set that the ACL denies counts as empty, because users of smaller semaphores need no access to it.
-    pub(super) async fn inspect_set(self) -> Result<Vec<Holder>> {
+    pub(in crate::store::redis) async fn inspect_set(self) -> Result<Vec<Holder>> {
         let members = self.read_set().await;
         if is_refused(&members) { Ok(Vec::new()) } else { self.holders_among(members?).await }
     }
 
     /// Reads all members of the set with their scores, in one command.
-    pub(super) async fn read_set(&self) -> Result<Vec<(Vec<u8>, f64)>> {
+    pub(in crate::store::redis) async fn read_set(&self) -> Result<Vec<(Vec<u8>, f64)>> {
         self.query(cmd("ZRANGE").arg((RedisKey::permit_set(&self.key), 0, -1, "WITHSCORES")).take()).await
     }
 
     /// Returns the holders that the set's members describe, ordered by permit.
-    pub(super) async fn holders_among(&self, members: Vec<(Vec<u8>, f64)>) -> Result<Vec<Holder>> {
+    pub(in crate::store::redis) async fn holders_among(
+        &self,
+        members: Vec<(Vec<u8>, f64)>,
+    ) -> Result<Vec<Holder>> {
         if members.is_empty() {
             return Ok(Vec::new());
         }
@@ -145,7 +160,7 @@ fn split_score(score: f64) -> Option<(usize, u64)> {
 }
 
 /// Returns whether the ACL denied a command that only the set needs. The wait queue still works then.
-pub(super) fn is_set_command_denied(error: &StoreError) -> bool {
+pub(in crate::store::redis) fn is_set_command_denied(error: &StoreError) -> bool {
     let message = error.to_string();
     SET_COMMANDS.iter().any(|command| message.contains(command))
 }

@@ -2,7 +2,10 @@
 //!
 //! Permits 0 to 63 are separate keys, and `lua/queue.lua` reads each of them. So an owner's first request *guesses*
 //! a free permit, and a release touches only the permit that the owner holds. The queue script is the fallback
-//! for both. Higher permits are in a sorted set: see [`permit_set`](super::permit_set).
+//! for both. Higher permits are in a sorted set: see [`set`]. [`hints`] picks the permits to guess.
+
+pub(super) mod hints;
+pub(super) mod set;
 
 use redis::ToRedisArgs;
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::keys::KEY_PERMITS;
+use crate::store::redis::keys::KEY_PERMITS;
 use crate::{
     store::cache::{SweptMap, TtlCache},
     types::{key::Key, token::OwnerToken},
@@ -22,7 +22,7 @@ const OWNER_MARGIN: Duration = Duration::from_secs(60);
 const RECENT_TTL: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
-pub(super) struct PermitHints {
+pub(in crate::store::redis) struct PermitHints {
     /// The owners that have requested a permit and not released it yet, and when to forget each. A [`TtlCache`]
     /// would not do, because a forgotten owner can take a second permit.
     owners: Mutex<SweptMap<OwnerToken, (OwnerStage, Instant)>>,
@@ -34,7 +34,7 @@ pub(super) struct PermitHints {
 
 /// What is known about an owner's permit.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum OwnerStage {
+pub(in crate::store::redis) enum OwnerStage {
     /// The owner's first request is in progress, so it has no permit from an earlier one.
     FirstRequest,
     /// The owner may hold any permit.
@@ -44,7 +44,7 @@ pub(super) enum OwnerStage {
 
 impl PermitHints {
     /// Records that the owner is about to send a request. Returns whether it is the owner's first one.
-    pub(super) fn before_request(&self, owner: OwnerToken, ttl: Duration) -> bool {
+    pub(in crate::store::redis) fn before_request(&self, owner: OwnerToken, ttl: Duration) -> bool {
         let (now, mut owners) = (Instant::now(), self.owners.lock());
         let is_first = !owners.values.contains_key(&owner);
         let stage = if is_first { OwnerStage::FirstRequest } else { OwnerStage::Unknown };
@@ -52,11 +52,11 @@ impl PermitHints {
         is_first
     }
 
-    pub(super) fn is_in_first_request(&self, owner: &OwnerToken) -> bool {
+    pub(in crate::store::redis) fn is_in_first_request(&self, owner: &OwnerToken) -> bool {
         self.owners.lock().values.get(owner).is_some_and(|(stage, _)| *stage == OwnerStage::FirstRequest)
     }
 
-    pub(super) fn on_granted(&self, key: &Key, owner: &OwnerToken, permit: usize) {
+    pub(in crate::store::redis) fn on_granted(&self, key: &Key, owner: &OwnerToken, permit: usize) {
         if let Some((stage, _)) = self.owners.lock().values.get_mut(owner) {
             *stage = OwnerStage::Holds(permit);
         }
@@ -67,12 +67,12 @@ impl PermitHints {
     }
 
     /// Forgets an owner that holds nothing or is being released, and returns what was known about it.
-    pub(super) fn forget(&self, owner: &OwnerToken) -> Option<OwnerStage> {
+    pub(in crate::store::redis) fn forget(&self, owner: &OwnerToken) -> Option<OwnerStage> {
         self.owners.lock().values.remove(owner).map(|(stage, _)| stage)
     }
 
     /// Records that the permit which the key specifies was released.
-    pub(super) fn on_released(&self, key: &Key, was_long: bool) {
+    pub(in crate::store::redis) fn on_released(&self, key: &Key, was_long: bool) {
         if key.permits() <= KEY_PERMITS {
             let now = Instant::now();
             self.released.insert(key, (key.permit(), was_long), now, now + RECENT_TTL);
@@ -80,7 +80,7 @@ impl PermitHints {
     }
 
     /// Returns a few different permits, starting with those that are most likely to be free.
-    pub(super) fn guesses(&self, key: &Key) -> Vec<usize> {
+    pub(in crate::store::redis) fn guesses(&self, key: &Key) -> Vec<usize> {
         let permits = key.permits();
         if permits <= GUESSES {
             return (0..permits).collect();
