@@ -11,11 +11,11 @@
 //! Earlier versions stored the rendered `replay` template as a JSON string on the first line. They report a
 //! reused key if that string differs from their own, so the line must never be a JSON string again.
 
-use std::{collections::BTreeSet, fmt::Write};
+use std::collections::BTreeSet;
 
 use sha2::{Digest, Sha256};
 
-use crate::util::json::Struct;
+use crate::util::{hex::Hex, json::Struct};
 
 /// The first word of a payload.
 const FORMAT: &str = "sha256";
@@ -145,12 +145,8 @@ impl Fingerprint {
 
     /// Returns the hashes as they are stored for `key`.
     fn words(&self, key: &str) -> [String; 3] {
-        [self.scheme, self.exact, self.loose].map(|unsalted| {
-            hash(&[key.as_bytes(), &unsalted]).iter().fold(String::new(), |mut hex, byte| {
-                let _ = write!(hex, "{byte:02x}");
-                hex
-            })
-        })
+        [self.scheme, self.exact, self.loose]
+            .map(|unsalted| Hex(&hash(&[key.as_bytes(), &unsalted])).to_string())
     }
 }
 

@@ -6,7 +6,10 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use crate::types::token::{OwnerToken, owner_of, split_waiter_mark};
+use crate::{
+    types::token::{OwnerToken, owner_of, split_waiter_mark},
+    util::hex::Hex,
+};
 
 /// The end of the value that Redis stores for a key while readers hold it. See `readers.lua`.
 const READERS_STAND_IN: &[u8] = b"-8000-000000000000 readers";
@@ -328,7 +331,7 @@ impl fmt::Debug for HolderId {
 impl fmt::Display for HolderId {
     /// Formats the id as 40 lowercase hexadecimal digits.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        fmt::Display::fmt(&Hex(&self.0), f)
     }
 }
 

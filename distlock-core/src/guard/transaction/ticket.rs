@@ -7,6 +7,7 @@ use super::checked::{CheckedLocks, Record};
 use crate::{
     engine::lease::{Lease, Progress, Relation},
     guard::LockGuard,
+    util::hex::Hex,
 };
 
 /// The ticket of a lock that is not in PostgreSQL. `distlock.check` explains it in its error.
@@ -97,7 +98,7 @@ impl CheckedLocks<'_> {
         let first =
             records.first().map(|record| &*record.lease).or_else(|| self.first_once().map(|lease| &**lease));
         let mut ticket = match first {
-            Some(lease) => format!("distlock1,{},{}", window_ms(lease), hex(fingerprint(lease))),
+            Some(lease) => format!("distlock1,{},{}", window_ms(lease), Hex(fingerprint(lease).as_bytes())),
             None => "distlock1,,".to_owned(),
         };
         let is_first = |lease: &Lease| first.is_some_and(|first| std::ptr::eq(first, lease));
@@ -119,9 +120,9 @@ impl CheckedLocks<'_> {
                 ticket.push('-');
             }
             // Writing to a `String` cannot fail.
-            let _ = write!(ticket, "{}:{}", hex(lease.key.as_str()), state.grant.id.simple());
+            let _ = write!(ticket, "{}:{}", Hex(lease.key.as_str().as_bytes()), state.grant.id.simple());
             if record.is_some() && !is_first(lease) {
-                let _ = write!(ticket, ":{}:{}", window_ms(lease), hex(fingerprint(lease)));
+                let _ = write!(ticket, ":{}:{}", window_ms(lease), Hex(fingerprint(lease).as_bytes()));
             }
         }
         ticket
@@ -140,11 +141,4 @@ fn fingerprint(lease: &Lease) -> &str {
 #[cfg(not(feature = "replay"))]
 fn fingerprint(_: &Lease) -> &'static str {
     ""
-}
-
-fn hex(text: &str) -> String {
-    text.bytes().fold(String::new(), |mut hex, byte| {
-        let _ = write!(hex, "{byte:02x}");
-        hex
-    })
 }

@@ -1,11 +1,12 @@
 //! The `Idempotency-Key` header, and the lock key that is derived from it.
 
-use std::fmt::{self, Write as _};
+use std::fmt;
 
 use http::{HeaderMap, HeaderName};
 use sha2::{Digest, Sha256};
 
 use super::rejection::Rejection;
+use crate::util::hex::Hex;
 
 /// The label of the layer's locks in log events and metrics.
 pub(super) const TEMPLATE: &str = "idempotency:{hash}";
@@ -40,11 +41,7 @@ impl IdempotencyKey {
         // The length keeps `("a:b", "c")` and `("a", "b:c")` apart. Changing this encoding would orphan every
         // record, so that retries run again.
         let hash = Sha256::digest(format!("{}:{caller}:{key}", caller.len()));
-        Self(hash.iter().fold(String::new(), |mut hex, byte| {
-            // Writing to a `String` cannot fail.
-            let _ = write!(hex, "{byte:02x}");
-            hex
-        }))
+        Self(Hex(&hash).to_string())
     }
 
     /// Returns the hash as 64 hexadecimal digits. `Display` writes the same string.

@@ -4,9 +4,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::store::redis::keys::KEY_PERMITS;
 use crate::{
-    store::cache::{SweptMap, TtlCache},
+    store::{
+        cache::{SweptMap, TtlCache},
+        redis::keys::KEY_PERMITS,
+    },
     types::{key::Key, token::OwnerToken},
     util::{sync::Mutex, sys},
 };

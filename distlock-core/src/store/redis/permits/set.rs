@@ -4,13 +4,15 @@ use std::{collections::HashMap, sync::atomic::Ordering, time::Duration};
 
 use redis::{Cmd, FromRedisValue, ToRedisArgs, Value, cmd};
 
-use crate::store::redis::{
-    commands::owned,
-    key_op::{KeyOp, Result, is_refused},
-    keys::{KEY_PERMITS, RedisKey},
-    script::{OwnerArg, SET_COMMANDS, Script, millis},
+use crate::{
+    store::redis::{
+        commands::owned,
+        key_op::{KeyOp, Result, is_refused},
+        keys::{KEY_PERMITS, RedisKey},
+        script::{OwnerArg, SET_COMMANDS, Script, millis},
+    },
+    types::{error::StoreError, holder::Holder, limits::MAX_BUILT_IN_PERMITS, token::OwnerToken},
 };
-use crate::types::{error::StoreError, holder::Holder, limits::MAX_BUILT_IN_PERMITS, token::OwnerToken};
 
 /// The script's reply to a request that it cannot decide without the keys of permits 1 to 63.
 const NEEDS_LONG_FORM: i64 = 5;
