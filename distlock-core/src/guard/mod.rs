@@ -3,6 +3,7 @@
 //! - `release` releases the guard.
 //! - [`body`] wraps the locked future, and cancels it when the lease is lost.
 //! - `once` reads and writes completion records.
+//! - `combined_release` lets the request that stores a record release the key too.
 //! - `late_record` stores a completion record in the background after the lease was lost.
 //! - [`call_chain`] detects reentrant calls.
 //! - `detach` runs the locked future in a separate task.
@@ -35,6 +36,7 @@ use crate::{
 
 mod body;
 pub(crate) mod call_chain;
+mod combined_release;
 mod detach;
 mod late_record;
 pub(crate) mod once;

@@ -1,18 +1,11 @@
 //! Completion records for `once`: checked after the grant, and stored before the release.
 
-use std::{
-    panic::AssertUnwindSafe,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+use std::{panic::AssertUnwindSafe, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use futures_util::{FutureExt, TryFutureExt};
 use tokio::time::{Instant, sleep};
 
-use super::LockGuard;
+use super::{LockGuard, combined_release::CombinedRelease};
 use crate::{
     engine::lease::Lease,
     store::{Completion, Done, Store, StoreFuture, retry::send_with_retries},
@@ -148,20 +141,10 @@ impl LockGuard {
             }
         }
         lease.check()?;
-        // A waiter of this runtime may expect the release to hand it the key.
-        let may_release = self.combines_once_steps && self.keeper.wait_queues.find(key).is_none();
-        if may_release {
-            lease.begin_completion();
-        }
-        // If an earlier send may have released the key, `NotOwner` does not show that the lease was lost.
-        let may_have_released = Arc::new(AtomicBool::new(false));
+        let release = CombinedRelease::begin(self, self.combines_once_steps);
         let send = |store: &dyn Store| -> StoreFuture<Completion> {
-            if may_release {
-                let may_have_released = Arc::clone(&may_have_released);
-                let sent = store.mark_done_and_release(key, owner, options.ttl, window, result);
-                return Box::pin(sent.inspect_err(move |error| {
-                    may_have_released.fetch_or(error.outcome_unknown(), Relaxed);
-                }));
+            if release.is_allowed {
+                return release.watch(store.mark_done_and_release(key, owner, options.ttl, window, result));
             }
             Box::pin(
                 store.mark_done(key, owner, options.ttl, window, result).map_ok(Completion::of_mark_done),
@@ -169,7 +152,7 @@ impl LockGuard {
         };
         let completion = self.retry_until(Some(Instant::now() + options.ttl), send).await;
         let completion = completion.map_err(|error| error.for_key(key.name()))?;
-        let earlier_send_may_have_released = may_have_released.load(Relaxed);
+        let earlier_send_may_have_released = release.may_have_happened();
         if completion == Completion::Released
             || (completion == Completion::NotOwner && earlier_send_may_have_released)
         {

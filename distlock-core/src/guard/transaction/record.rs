@@ -3,22 +3,15 @@
 //! Such work can be rolled back, or lost in a crash or a failover, while its lease survives. A record from the library
 //! would then hide the loss from every retry. So the library only creates a record if it has no reason for doubt.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
-use futures_util::TryFutureExt;
 use tokio::time::Instant;
 
 use crate::{
     engine::lease::{Lease, Progress, TicketState},
-    guard::LockGuard,
+    guard::{LockGuard, combined_release::CombinedRelease},
     store::{
-        Store, StoreFuture,
+        Store,
         grant::{Created, RecordState},
         retry::send_with_retries,
     },
@@ -82,23 +75,16 @@ impl LockGuard {
             Progress::InDoubt => false,
             Progress::Committed { payload } => payload.as_deref() != Some(result),
         });
-        let may_release = lease.check().is_ok() && self.keeper.wait_queues.find(key).is_none();
-        if may_release {
-            lease.begin_completion();
-        }
-        let may_have_released = Arc::new(AtomicBool::new(false));
-        let send = || -> StoreFuture<_> {
-            let may_have_released = Arc::clone(&may_have_released);
-            let sent = Arc::clone(&state.grant.database).correct_record(key, owner, correction, may_release);
-            Box::pin(sent.inspect_err(move |error| {
-                may_have_released.fetch_or(may_release && error.outcome_unknown(), Relaxed);
-            }))
+        let release = CombinedRelease::begin(self, lease.check().is_ok());
+        let send = || {
+            let database = Arc::clone(&state.grant.database);
+            release.watch(database.correct_record(key, owner, correction, release.is_allowed))
         };
         let corrected = match send_with_retries(send).await {
             Ok(corrected) => corrected,
             Err(error) => return events::record_not_verified(key, &error),
         };
-        if corrected.is_released || may_have_released.load(Relaxed) {
+        if corrected.is_released || release.may_have_happened() {
             self.on_released_by_completion();
         }
         match corrected.record {
