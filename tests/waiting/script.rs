@@ -7,6 +7,7 @@ use test_support::RedisServer;
 use tokio::time::sleep;
 
 const PASS_ON: &str = include_str!("../../distlock-core/src/store/redis/lua/pass_on.lua");
+const ENTRY: &str = include_str!("../../distlock-core/src/store/redis/lua/entry.lua");
 const NEXT_FENCE: &str = include_str!("../../distlock-core/src/store/redis/lua/next_fence.lua");
 const QUEUE: &str = include_str!("../../distlock-core/src/store/redis/lua/queue.lua");
 
@@ -35,7 +36,7 @@ impl Queue {
 
     /// Runs the script, and gives back its answer in short: what is left of a lease is left out.
     async fn run(&self, ended: &str, left: &str, entry: Option<&str>) -> String {
-        let script = format!("{PASS_ON}{NEXT_FENCE}{QUEUE}");
+        let script = format!("{PASS_ON}{ENTRY}{NEXT_FENCE}{QUEUE}");
         let mut command = vec!["EVAL", &script, "5", "k", "note", "waiters", "counter", "earlier", ended];
         command.push(entry.unwrap_or_default());
         command.extend(Some(left).filter(|left| !left.is_empty()));

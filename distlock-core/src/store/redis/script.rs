@@ -38,9 +38,11 @@ static SCRIPTS: LazyLock<[(String, String); Script::COUNT]> = LazyLock::new(|| {
     let (next_fence, owner) = (include_str!("lua/next_fence.lua"), include_str!("lua/owner.lua"));
     let not_owner = include_str!("lua/not_owner.lua");
     let (pass_on, queue) = (include_str!("lua/pass_on.lua"), include_str!("lua/queue.lua"));
-    let queue_function = [next_fence, "local function queue(KEYS, ARGV)\n", pass_on, queue, "end\n"].concat();
+    let entry = include_str!("lua/entry.lua");
+    let queue_function =
+        [entry, next_fence, "local function queue(KEYS, ARGV)\n", pass_on, queue, "end\n"].concat();
     let sources: [&[&str]; _] = [
-        &[pass_on, next_fence, queue],
+        &[pass_on, entry, next_fence, queue],
         &[include_str!("lua/delete.lua")],
         &[owner, include_str!("lua/release.lua"), not_owner],
         &[owner, include_str!("lua/renew.lua"), not_owner],
@@ -54,7 +56,7 @@ static SCRIPTS: LazyLock<[(String, String); Script::COUNT]> = LazyLock::new(|| {
         &[owner, include_str!("lua/complete.lua"), not_owner],
         &[include_str!("lua/readers_first.lua"), &queue_function, include_str!("lua/readers.lua")],
         &[include_str!("lua/guess_permit.lua")],
-        &[include_str!("lua/release_permit.lua"), pass_on, next_fence, queue],
+        &[include_str!("lua/release_permit.lua"), pass_on, entry, next_fence, queue],
         &[&queue_function, include_str!("lua/permit_set.lua")],
     ];
     sources.map(|parts| {

@@ -34,10 +34,6 @@ local SET, QUEUE, FULL_MARKER, FIRST_PERMIT = 1, 2, 3, 4
 local NOT_OWNER, OK, WAITS, POLLS, NEEDS_LONG_FORM = 0, 1, 2, 3, 5
 local KEY_PERMITS = 64
 
--- As in queue.lua.
-local ENTRY = '^(%S+ %S+) (%d+) (%d+) %d+ (%d+) (.+)$'
-local SILENT_AFTER_US = 3600000
-
 local action = ARGV[1]
 local is_long_form = KEYS[FIRST_PERMIT + 1] ~= nil
 local now = clock + 0
@@ -78,7 +74,7 @@ local function hand_over(number, requester, requester_waited)
     if not entry or (requester and requester_waited > now - arrival) then
       return false
     end
-    local waiter, waited_at_request, ttl, permits, channel = string.match(entry, ENTRY)
+    local waiter, waited_at_request, ttl, _, permits, channel = string.match(entry, ENTRY)
     if permits + 0 <= number + 0 then
       position = position + 1
     else
@@ -157,7 +153,7 @@ end
 -- Request, step 1: find the owner in the set --------------------------------------------------------------------------
 
 local entry = ARGV[4]
-local requester, waited, ttl, limit, channel = string.match(entry, ENTRY)
+local requester, waited, ttl, _, limit, channel = string.match(entry, ENTRY)
 waited = waited + 0
 
 -- The requester has not received its hand-over, or the request was sent twice. The client counts the lease from this request.

@@ -37,18 +37,6 @@
 local LOCK, POLL_MARKER, QUEUE, FENCE, LEGACY_WAITERS, SECOND_PERMIT = 1, 2, 3, 4, 5, 6
 local NOT_OWNER, OK, WAITS, POLLS, REQUEUED = 0, 1, 2, 3, 4
 
--- The fields of a queue entry:
---   owner      The owner token and the label.
---   waited     How long the owner had waited when it sent this request, in us.
---   ttl        In ms.
---   fence_ttl  The fencing counter's TTL in ms, or 0 if the owner needs no fencing token.
---   permits    How many holders the owner allows at a time, or 0 for a reader (see readers.lua).
---   channel    Where the owner is notified, or - if it does not wait.
-local ENTRY = '^(%S+ %S+) (%d+) (%d+) (%d+) (%d+) (.+)$'
-
--- A waiter that has sent no request for this long is presumed stalled or dead, and is skipped.
-local SILENT_AFTER_US = 3600000
-
 local now = clock + 0
 
 -- Chooses the lock key to work on: the one that `owner` holds, otherwise the first free one, otherwise the first one. Only a

@@ -49,13 +49,9 @@ end
 
 -- Functions -----------------------------------------------------------------------------------------------------------
 
--- The owner, `waited`, the TTL, `permits` and the channel of a queue entry.
-local ENTRY = '^(%S+ %S+) (%d+) (%d+) %d+ (%d+) (.+)$'
 local NO_CHANNEL = '-'
 local PAGE = 32
 
--- As in queue.lua.
-local SILENT_AFTER_US = 3600000
 -- A polling writer repeats its request at least every 250 ms. It does not remove its entry when it gives up.
 local POLLER_SILENT_AFTER_US = 1200000
 
@@ -108,7 +104,7 @@ local function find_cutoff(arrival, wakes_readers)
     local queued_at
     for index = 1, #entries, 2 do
       queued_at = entries[index + 1] + 0
-      local waiter, waited, _, permits, channel = string.match(entries[index], ENTRY)
+      local waiter, waited, _, _, permits, channel = string.match(entries[index], ENTRY)
       if permits ~= '0' then
         if is_live(queued_at, waited, channel) then
           return queued_at, channel == NO_CHANNEL
@@ -149,7 +145,7 @@ if action == 'announce' then
   local unwanted = {old_entry}
   local entries = redis.call('ZRANGE', KEYS[QUEUE], 0, PAGE - 1, 'WITHSCORES')
   for index = 1, #entries, 2 do
-    local _, waited, _, _, channel = string.match(entries[index], ENTRY)
+    local _, waited, _, _, _, channel = string.match(entries[index], ENTRY)
     if channel == NO_CHANNEL and not is_live(entries[index + 1], waited, channel) then
       table.insert(unwanted, entries[index])
     end
@@ -191,7 +187,7 @@ end
 
 -- Acquire -------------------------------------------------------------------------------------------------------------
 
-local requester, waited, ttl, _, channel = string.match(ARGV[3], ENTRY)
+local requester, waited, ttl, _, _, channel = string.match(ARGV[3], ENTRY)
 
 -- The request was sent twice.
 if extend(requester, ttl) then
