@@ -446,8 +446,8 @@ impl LockRequest {
     /// happens at most 16 times in a row. Waiters within one runtime are still served in order.
     ///
     /// A waiter can only take over a lease if it uses automatic renewal, is not [`fenced`](Self::fenced), and
-    /// has the same TTL as the lease. On PostgreSQL, a lease is never passed on, because the previous holder's
-    /// ticket would stay valid.
+    /// has the same TTL as the lease. Both calls, or neither, must use [`at_least`](Self::at_least). On
+    /// PostgreSQL, a lease is never passed on, because the previous holder's ticket would stay valid.
     ///
     /// # Examples
     /// ```
