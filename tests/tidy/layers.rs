@@ -15,6 +15,9 @@ const CORE: &str = "distlock-core/src";
 /// The core's folders that list their modules below [`HEADING`]. The first is the crate's root.
 const ORDERED: [&str; 7] = ["", "engine", "store", "telemetry", "runtime", "types", "util"];
 const HEADING: &str = "//! # The modules, in reading order";
+/// Folders that group the files of one topic. Their state is below `key_op` and their operations are above it, so each
+/// of their files counts as a sibling of the folder.
+const TOPICS: [&str; 2] = ["store::redis::permits", "store::redis::readers"];
 
 /// The siblings that each module uses, with one of the uses as evidence.
 type Graph = BTreeMap<ModulePath, BTreeMap<ModulePath, String>>;
@@ -24,9 +27,21 @@ fn sources(folder: &str) -> BTreeMap<ModulePath, String> {
     files.map(|(file, source)| (module_of(&file[folder.len() + 1..]), source)).collect()
 }
 
+/// Turns `permits::hints` into the single name `permits/hints`, if `permits` is one of the [`TOPICS`].
+fn lift_out_of_topic(mut module: ModulePath) -> ModulePath {
+    if let Some(depth) =
+        (1..module.len()).find(|&depth| TOPICS.contains(&module[..depth].join("::").as_str()))
+    {
+        let file = module.remove(depth);
+        module[depth - 1] = format!("{}/{file}", module[depth - 1]);
+    }
+    module
+}
+
 fn sibling_graph(sources: &BTreeMap<ModulePath, String>) -> Graph {
     let mut graph = Graph::new();
     for (user, used) in dependencies(sources) {
+        let (user, used) = (lift_out_of_topic(user), lift_out_of_topic(used));
         if let Some(fork) = user.iter().zip(&used).position(|(one, other)| one != other) {
             let evidence = format!("`{}` uses `{}`", user.join("::"), used.join("::"));
             graph.entry(user[..=fork].to_vec()).or_default().insert(used[..=fork].to_vec(), evidence);
