@@ -269,7 +269,7 @@ build_with_postgres() {
 
 # The parts of `long`.
 long_soaks() { cargo test "${packages[@]}" --test faults -- --ignored; }
-# The code of docs/postgres.md, with sqlx, tokio-postgres and diesel-async.
+# The manual's code for sqlx, tokio-postgres, diesel-async and error-stack.
 long_drivers() { cargo test --manifest-path tests/drivers/Cargo.toml --target-dir target/drivers; }
 # The lock soak, with workers of 265176f0 among the new ones, directly and through PgBouncer.
 long_postgres() {

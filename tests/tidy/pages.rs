@@ -8,9 +8,10 @@ fn the_readme_names_every_page_and_its_code_is_compiled() {
     for (file, page) in manual() {
         assert!(readme.contains(&file), "README.md: name {file} in a table of pages");
         assert!(guide.contains(&format!("\"../{file}\"")), "src/guide.rs: include {file}");
-        // `tests/drivers` compiles this block with sqlx 0.8.
-        let page =
-            page.replace(&format!("```rust,ignore\n{}", text("tests/drivers/tests/sqlx_0_8/wrapper.rs")), "");
+        // `tests/drivers` compiles these blocks, with crates that the doctests do not have.
+        let page = ["sqlx_0_8/wrapper.rs", "error_stack/handler.rs"].iter().fold(page, |page, block| {
+            page.replace(&format!("```rust,ignore\n{}", text(&format!("tests/drivers/tests/{block}"))), "")
+        });
         assert!(!page.contains("```rust,ignore"), "{file}: a block is ignored; let it compile");
     }
 }
