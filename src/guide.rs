@@ -8,7 +8,7 @@
 //! - [`idempotency`]: idempotency keys, payments, webhooks and single-flight caches
 //! - [`fencing`]: rejecting stale writes
 //! - [`testing`]: testing locked functions, with or without a server
-//! - [`migrating`]: coming from Redisson, ShedLock, Lock4j, Spring Integration, redsync or rslock
+//! - [`migrating`]: replacing a hand-written `SET NX` lock, a PostgreSQL advisory lock, or another library
 //!
 //! # Stores
 //! - [`redis`]: server settings, URLs, TLS, ACLs and managed Redis
@@ -74,7 +74,12 @@ page!(
     testing,
     "../docs/testing.md"
 );
-page!(migrating, "../docs/migrating.md");
+page!(
+    // The code for advisory locks only compiles with this feature.
+    #[cfg(any(not(doctest), feature = "postgres"))]
+    migrating,
+    "../docs/migrating.md"
+);
 page!(redis, "../docs/redis.md");
 page!(redis_failover, "../docs/redis-failover.md");
 page!(

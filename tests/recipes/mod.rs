@@ -1,5 +1,6 @@
 //! The examples behind `docs/locks.md`, `docs/jobs.md` and `docs/idempotency.md`, run as several processes that
-//! share a Redis server, and the pages' own code: the payment recipe on PostgreSQL, and the short recipes.
+//! share a Redis server, and the pages' own code: the payment recipe on PostgreSQL, the short recipes, and
+//! the migration from a hand-written `SET NX` lock.
 
 mod catalog;
 mod instance;
@@ -7,5 +8,6 @@ mod leader;
 mod nightly_job;
 #[cfg(feature = "sqlx")]
 mod payments;
+mod set_nx;
 mod short;
 mod single_flight;
