@@ -1,6 +1,6 @@
 //! The published packages are complete and small.
 
-use std::{collections::BTreeSet, process::Command};
+use std::{collections::BTreeSet, path::Path, process::Command};
 
 use crate::{none, root, text};
 
@@ -40,15 +40,44 @@ fn every_published_package_has_its_files_and_no_more() {
             "Cargo.toml.orig",
             "CHANGELOG.md",
             "DESIGN.md",
+            "SECURITY.md",
             "attribute.md",
         ];
         let is_expected = |file: &&&str| {
-            let mut folders = ["src/", "docs/", "examples/"].iter();
+            let mut folders = ["src/", "docs/", "examples/", "images/"].iter();
             needed.contains(*file) || others.contains(*file) || folders.any(|folder| file.starts_with(folder))
         };
         let more = files.iter().filter(|file| !is_expected(file));
         none(more.map(|file| format!("{name} publishes {file}; leave it out by `include`")));
     }
+}
+
+/// Links that leave a package are not checked here: crates.io resolves them against `repository`.
+#[test]
+fn every_package_has_the_images_of_its_readme() {
+    for (name, _) in PUBLISHED {
+        let folder = if name == "distlock" { "." } else { name };
+        let readme = text(&format!("{folder}/README.md"));
+        let targets = readme.split("](").skip(1).filter_map(|rest| rest.split(')').next());
+        let images =
+            targets.filter(|target| Path::new(target).extension().is_some_and(|ending| ending == "png"));
+        let listed = cargo(&["package", "--list", "--allow-dirty", "-p", name]);
+        let missing = images.filter(|image| !listed.lines().any(|file| file == *image));
+        none(missing.map(|image| format!("{name} lacks {image}; add it to `include`")));
+    }
+}
+
+/// The crates use each other's hidden items, and a published manifest cannot be corrected.
+#[test]
+fn the_published_crates_require_the_exact_version_of_each_other() {
+    let manifest = text("Cargo.toml");
+    let version =
+        manifest.lines().find(|line| line.starts_with("version = ")).expect("the workspace's version");
+    let exact = version.replacen('"', "\"=", 1);
+    let own = manifest.lines().filter(|line| line.starts_with("distlock") && line.contains("version = "));
+    none(
+        own.filter(|line| !line.contains(&exact)).map(|line| format!("Cargo.toml: write {exact} in {line}")),
+    );
 }
 
 /// Returns the name and version of each crate that is compiled for `package` with these feature flags.
