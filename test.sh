@@ -1,10 +1,12 @@
 #!/usr/bin/env bash
-# Runs the tests, and installs what they need where it is missing.
+# Runs the tests, and installs what they need where it is missing. In a terminal, it asks first.
 #
 #   ./test.sh                    the tests of the library
 #   ./test.sh all [ARGUMENTS..]  also those of the CLI and the example crates, as .ci/run does
 #   ./test.sh quick              what needs no server and no browser
 #   ./test.sh ui [--pictures]    the page of `distlock ui` in a browser, and the pictures of the command's README
+#   ./test.sh minimums           builds the libraries with the oldest version of each dependency
+#   ./test.sh dependencies       checks the licences, sources and duplicates of dependencies against deny.toml
 #   ./test.sh long [NAME..]      what runs for minutes: it lists its parts, and runs all or some
 #   ./test.sh versions [NAME..]  the tests with a server, on each version of Redis, Valkey and PostgreSQL, or on some
 #
@@ -32,6 +34,15 @@ step() {
     local TIMEFORMAT='== %0R s, and %0U + %0S s of CPU time'
     printf '\n== %s\n' "$*"
     time "$@"
+}
+
+# may_install WHAT
+# Asks for permission if there is a terminal. Without one, as in CI, nobody could answer.
+may_install() {
+    [ -t 0 ] || return 0
+    local answer
+    read -r -p "test.sh: install $1? [y/N] " answer || return
+    [[ $answer = [yY]* ]]
 }
 
 as_root() {
@@ -68,11 +79,11 @@ install() {
     # The packages are words.
     # shellcheck disable=SC2086
     if command -v apt-get >/dev/null; then
-        apt_install $3
+        ! may_install "$3 with apt-get, as root" || apt_install $3
     elif command -v dnf >/dev/null; then
-        as_root dnf install -y $4
+        ! may_install "$4 with dnf, as root" || as_root dnf install -y $4
     elif command -v brew >/dev/null; then
-        brew install $5
+        ! may_install "$5 with brew" || brew install $5
     fi
     is_installed "$1" || {
         echo "test.sh: the tests need the program $1: install $2, then run ./test.sh again" >&2
@@ -175,7 +186,7 @@ ui() {
     step cargo test "${packages[@]}" --test page "$@" -- --test-threads 2
 }
 
-# Prints the directory for a version of a server.
+# Prints the directory for a version of a server or a tool.
 prefix_of() {
     if [[ $1 = postgresql* ]] && [ "$(id -u)" = 0 ]; then
         # PostgreSQL refuses to run as root. The tests start it as `nobody`, who may be unable to enter the checkout.
@@ -186,15 +197,41 @@ prefix_of() {
 }
 
 # install_version NAME PROGRAM
+# Installs a conda-forge package, such as `rust=1.89`, into its own directory.
 install_version() {
     local prefix
     prefix=$(prefix_of "$1")
     [ ! -x "$prefix/bin/$2" ] || return 0
     command -v micromamba >/dev/null || {
-        echo "test.sh: other versions of servers are installed by micromamba: install it first" >&2
+        echo "test.sh: $1 is installed from conda-forge: install micromamba first" >&2
+        exit 1
+    }
+    may_install "$1 from conda-forge into $prefix" || {
+        echo "test.sh: this check needs $1" >&2
         exit 1
     }
     (umask 022; micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge "$1")
+}
+
+# cargo_deny ARGUMENTS..
+cargo_deny() {
+    local program=cargo-deny package=cargo-deny=0.19
+    if ! command -v "$program" >/dev/null; then
+        # `cargo install` would compile for minutes.
+        install_version "$package" "$program"
+        program=$(prefix_of "$package")/bin/$program
+    fi
+    "$program" --locked "$@"
+}
+
+# with_rust VERSION CARGO_ARGUMENTS..
+# Runs the Cargo and the compiler of that version, with a separate build directory.
+with_rust() {
+    local package=rust=$1 programs
+    install_version "$package" cargo
+    programs=$(prefix_of "$package")/bin
+    "$programs/rustc" --version
+    RUSTC=$programs/rustc CARGO_TARGET_DIR=target/rust-$1 "$programs/cargo" "${@:2}"
 }
 
 on_versions() {
@@ -330,6 +367,7 @@ long_upgrade() {
 # The messages to mistakes under the attribute, from the newest compiler that can be had.
 long_compiler() {
     command -v micromamba >/dev/null || { echo "test.sh: install micromamba first" >&2; exit 1; }
+    may_install "the newest Rust from conda-forge into target/newest"
     # This empties the prefix, so the build is beside it.
     micromamba create --quiet --yes --prefix target/newest --override-channels --channel conda-forge rust
     RUSTC=$PWD/target/newest/bin/rustc cargo test -p distlock --all-features --test ui --target-dir target/newest-build
@@ -339,24 +377,71 @@ long_package() {
     rm -rf "${CARGO_HOME:-$HOME/.cargo}"/registry/src/-*/distlock-* target/package-check
     cargo package -p distlock -p distlock-core -p distlock-macros -p distlock-store-tests -p distlock-cli --quiet --allow-dirty --target-dir target/package-check
 }
+# The README's install commands, in a project with an old lock file.
+long_install() { tests/packaging/install.sh; }
+# The oldest compilers that the manifests name. The `sqlx` feature needs a newer one than the rest.
+long_msrv() {
+    rust_version_in() { sed -n 's/^rust-version = "\(.*\)"/\1/p' "$1"; }
+    local features
+    features=$(sed -nE '/^\[features\]$/,/^\[/ s|^([a-z-]+) = .*|distlock/\1|p' Cargo.toml | grep -vx distlock/sqlx | xargs)
+    with_rust "$(rust_version_in Cargo.toml)" build --locked -p distlock -p distlock-cli -p distlock-store-tests --features "$features"
+    with_rust "$(rust_version_in examples/exactly_once/Cargo.toml)" build --locked -p distlock --features sqlx
+}
+# The documentation as docs.rs builds it. Marking the features that an item needs is unstable, so a stable compiler
+# needs RUSTC_BOOTSTRAP. That variable makes Cargo rebuild dependencies, hence the separate directory.
+long_docsrs() {
+    RUSTC_BOOTSTRAP=1 RUSTDOCFLAGS="--cfg docsrs -D warnings" cargo doc --locked --no-deps --all-features \
+        -p distlock -p distlock-core -p distlock-macros -p distlock-store-tests --target-dir target/docsrs
+}
+# Known vulnerabilities and yanked versions among the dependencies.
+long_advisories() {
+    [ -n "$parts_are_named" ] || skip "it downloads the RustSec database, so it only runs by name: ./test.sh long advisories"
+    cargo_deny check advisories
+}
+# The version number allows for the API changes since the last release.
+long_semver() {
+    local release
+    release=$(git describe --tags --abbrev=0 --match 'v[0-9]*' 2>/dev/null) || skip "there is no release tag to compare with"
+    if ! command -v cargo-semver-checks >/dev/null; then
+        may_install "cargo-semver-checks with cargo install"
+        cargo install --locked cargo-semver-checks
+    fi
+    cargo semver-checks --baseline-rev "$release" --all-features -p distlock -p distlock-core -p distlock-store-tests
+}
 # The mutation patches still apply. `cargo run -p mutations` checks that tests notice them.
 long_patches() { cargo test "${packages[@]}" --test mutations -- --ignored; }
 
+# skip REASON
+# Ends a part of `long`, which then lists the part as skipped.
+skipped_status=77
+skip() {
+    echo "SKIPPED: $1"
+    exit "$skipped_status"
+}
+
 # Runs the given parts, or all of them, and saves the output of each in target/long.
 long() {
-    local parts part status failed=()
+    local parts part status failed=() skipped=() parts_are_named=${1-}
     parts=$(declare -F | sed -n 's/^declare -f long_//p' | xargs)
     echo "parts: $parts"
-    install_servers
     mkdir -p target/long
     for part in ${*:-$parts}; do
+        case $part in
+            advisories | compiler | docsrs | install | msrv | package | semver) ;;
+            *) install_servers ;;
+        esac
         # Bash ignores `set -e` to the left of `||`, so a part would only fail if its last command did.
         set +e
         (set -e; step "long_$part") 2>&1 | tee "target/long/$part.log"
         status=$?
         set -e
-        [ "$status" = 0 ] || failed+=("$part")
+        case $status in
+            0) ;;
+            "$skipped_status") skipped+=("$part") ;;
+            *) failed+=("$part") ;;
+        esac
     done
+    [ ${#skipped[@]} = 0 ] || echo "test.sh: these parts were SKIPPED: ${skipped[*]}; the reasons are in target/long" >&2
     [ ${#failed[@]} = 0 ] || {
         echo "test.sh: these parts failed: ${failed[*]}; their output is in target/long" >&2
         exit 1
@@ -370,6 +455,8 @@ case "${1-}" in
     all) shift; suite "$@" ;;
     quick) quick ;;
     ui) shift; ui "$@" ;;
+    minimums) tests/packaging/minimums.sh ;;
+    dependencies) cargo_deny check bans licenses sources ;;
     long) shift; long "$@" ;;
     versions) shift; on_versions "$@" ;;
     *) suite "$@" ;;

@@ -1,4 +1,4 @@
-# The same checks as on the project's own machines, and what needs no server on other systems.
+# On Linux, the jobs only call `.ci/run` and `./test.sh`, so you can run every check before you push.
 name: ci
 
 on:
@@ -25,6 +25,13 @@ jobs:
       - uses: actions/checkout@v6
       - run: rustup update stable --no-self-update
       - run: rustup component add rustfmt clippy
+      # `./test.sh` installs cargo-deny with it.
+      - uses: mamba-org/setup-micromamba@v2
+      # The file store's tests mount file systems in a user namespace, which Ubuntu 24.04 restricts through AppArmor.
+      - name: Allow unprivileged user namespaces
+        run: |
+          sudo sysctl --ignore --write kernel.apparmor_restrict_unprivileged_userns=0
+          unshare --map-root-user --mount true
       - run: bash .ci/run
 
   # The other tests start Redis and PostgreSQL servers and send signals, by a crate that only Unix compiles.
@@ -45,38 +52,21 @@ jobs:
       - run: cargo run -p quickstart
         if: runner.os != 'Windows'
 
-  # The oldest compiler that Cargo.toml names.
-  msrv:
-    runs-on: ubuntu-latest
-    timeout-minutes: 30
-    steps:
-      - uses: actions/checkout@v6
-      - run: echo "RUSTUP_TOOLCHAIN=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)" >> "$GITHUB_ENV"
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --no-self-update
-      - run: cargo check --locked -p distlock -p distlock-cli -p distlock-store-tests --all-features
-
-  # As docs.rs builds it: with the conditions of items, which stable does not write.
-  docs:
-    runs-on: ubuntu-latest
-    timeout-minutes: 30
-    steps:
-      - uses: actions/checkout@v6
-      - run: rustup toolchain install nightly --profile minimal --no-self-update
-      - run: cargo +nightly doc -p distlock -p distlock-core -p distlock-macros -p distlock-store-tests --no-deps --all-features
-        env:
-          RUSTDOCFLAGS: --cfg docsrs
-
-  dependencies:
+  # The parts of `./test.sh long` that check what users install. The others take too long for every change.
+  release:
     strategy:
       fail-fast: false
       matrix:
-        checks: [advisories, bans licenses sources]
+        part: [advisories, docsrs, install, msrv, semver]
     runs-on: ubuntu-latest
-    timeout-minutes: 15
+    timeout-minutes: 45
     # A new advisory about a dependency does not stop a change that has nothing to do with it.
-    continue-on-error: ${{ matrix.checks == 'advisories' && github.event_name == 'pull_request' }}
+    continue-on-error: ${{ matrix.part == 'advisories' && github.event_name == 'pull_request' }}
     steps:
       - uses: actions/checkout@v6
-      - uses: EmbarkStudios/cargo-deny-action@v2
         with:
-          command: check ${{ matrix.checks }}
+          # `semver` needs the tag of the last release.
+          fetch-depth: 0
+      - uses: mamba-org/setup-micromamba@v2
+      - run: rustup update stable --no-self-update
+      - run: ./test.sh long ${{ matrix.part }}
