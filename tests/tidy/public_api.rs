@@ -2,7 +2,8 @@
 //!
 //! The listing is made of the sources, so that it is the same with every compiler. It relies on the lint
 //! `unreachable_pub`: a `pub` item is one that users reach. Names from other crates have their whole path, and
-//! names of this one stand alone. Auto traits, and what a crate's own `macro_rules!` writes, are not listed.
+//! names of this one stand alone. Auto traits, and the items that a crate's own `macro_rules!` writes, are not
+//! listed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -91,6 +92,7 @@ fn head(item: &Item) -> (&[Attribute], Option<&Visibility>, String) {
         Item::Struct(item) => (&item.attrs, &item.vis, &item.ident),
         Item::Trait(item) => (&item.attrs, &item.vis, &item.ident),
         Item::Type(item) => (&item.attrs, &item.vis, &item.ident),
+        Item::Macro(item) => return (&item.attrs, None, String::new()),
         Item::Impl(item) => return (&item.attrs, None, String::new()),
         Item::Use(item) => return (&item.attrs, Some(&item.vis), String::new()),
         _ => return (&[], None, String::new()),
@@ -215,7 +217,7 @@ fn definition(item: &Item, path: &str, gates: &[String]) -> Vec<String> {
         Item::Struct(item) => {
             lines.extend(derives(&item.attrs));
             let (public, private): (Vec<_>, Vec<_>) =
-                item.fields.iter().partition(|field| is_pub(&field.vis));
+                item.fields.iter().partition(|field| is_pub(&field.vis) && !is_left_out(&field.attrs));
             for field in public {
                 let name = field.ident.as_ref().map_or("_".to_owned(), ToString::to_string);
                 lines.push(format!("{name}: {}{}", code(&field.ty), gated(&field.attrs)));
@@ -225,9 +227,11 @@ fn definition(item: &Item, path: &str, gates: &[String]) -> Vec<String> {
         }
         Item::Enum(item) => {
             lines.extend(derives(&item.attrs));
-            lines.extend(item.variants.iter().map(|variant| {
-                format!("variant {}{}{}", code(variant), growth(&variant.attrs), gated(&variant.attrs))
-            }));
+            lines.extend(item.variants.iter().filter(|variant| !is_left_out(&variant.attrs)).map(
+                |variant| {
+                    format!("variant {}{}{}", code(variant), growth(&variant.attrs), gated(&variant.attrs))
+                },
+            ));
             format!("enum {path}{}{}", code(&item.generics), growth(&item.attrs))
         }
         Item::Trait(item) => {
@@ -291,6 +295,16 @@ fn implementation(item: &ItemImpl, gates: &[String], outer: &[String]) -> Vec<St
         (is_pub(visibility) && !is_left_out(attributes)).then(|| text + &suffix(&gates, outer))
     };
     item.items.iter().filter_map(line).collect()
+}
+
+/// The lines of a `macro_rules!` that users can call: its name, and the input of each rule.
+fn exported_macro(item: &Item) -> Option<String> {
+    let Item::Macro(item) = item else { return None };
+    item.attrs.iter().find(|attribute| attribute.path().is_ident("macro_export"))?;
+    let tokens = Vec::from_iter(item.mac.tokens.clone());
+    let rules = tokens.split(|token| token.to_string() == ";").filter_map(<[_]>::first);
+    let head = format!("macro {}!{}", item.ident.as_ref()?, suffix(&gates_of(&item.attrs), &[]));
+    Some(rules.fold(head, |lines, input| format!("{lines}\n    {}", input.to_string().replace(' ', ""))))
 }
 
 /// The features of a manifest, without what they turn on; the default ones with it.
@@ -364,6 +378,7 @@ fn listing((name, folder): (&str, &str)) -> String {
     blocks.extend(
         items.into_values().map(|(lines, _, more)| [lines, Vec::from_iter(more)].concat().join("\n")),
     );
+    blocks.extend(all().filter_map(|(_, item)| exported_macro(item)));
     blocks.extend(of_others);
     blocks.retain(|block| !block.is_empty());
     format!("==== {name} ====\n\n{}\n", blocks.join("\n\n"))
