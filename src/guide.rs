@@ -26,6 +26,7 @@
 //! # More pages
 //! These files are in the repository:
 //!
+//! - `README.md`: how to install distlock
 //! - `CHANGELOG.md`: what is in each release
 //! - `DESIGN.md`: how distlock works, and what it stores on the server
 //! - `distlock-cli/README.md`: the `distlock` command-line tool

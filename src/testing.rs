@@ -6,7 +6,7 @@
 //! Enable the feature for tests only, together with tokio's `test-util` for a paused clock:
 //!
 //! ```sh
-//! cargo add --dev distlock --git <the repository's URL> --features testing
+//! cargo add --dev distlock --features testing
 //! cargo add --dev tokio --features macros,rt,test-util
 //! ```
 //!
