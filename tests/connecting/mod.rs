@@ -32,6 +32,7 @@ mod sentinels;
 mod set_up;
 mod sockets;
 mod stray_replies;
+mod stray_text;
 mod subscriptions;
 mod tls;
 mod url_parameters;

@@ -41,6 +41,7 @@ fn a_host_name_or_a_parameter_of_another_store_is_rejected() {
         ("file://tmp/locks", "write `file:///tmp/locks` for an absolute path, or `file://./tmp/locks`"),
         ("file:///tmp/locks?replicas=1", "`replicas` is not supported with `file://`"),
         ("/var/lock/shop", "write `file:///directory` for a lock directory"),
+        (r"C:\locks", "write `file:///directory` for a lock directory"),
         ("./locks", "`file://./directory` for a relative one"),
         ("~/locks", "`~` is not expanded"),
     ] {

@@ -36,7 +36,7 @@ async fn a_password_in_the_environment_is_taken_as_it_is() {
 #[tokio::test]
 async fn a_namespace_that_was_pasted_with_its_line_break_is_named() {
     let server = RedisServer::start();
-    let url = format!("{}?namespace=shop\n", server.url());
+    let url = format!("{}?namespace=shop%0A", server.url());
     for arguments in [&["ls"][..], &["run", "k", "--", "true"], &["wait", "k"], &["doctor"]] {
         let outcome = outcome(&mut distlock_at(&url, arguments)).await;
         let warnings = outcome.stderr.matches(r#"the namespace "shop\n" "#).count();

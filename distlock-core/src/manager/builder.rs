@@ -83,6 +83,9 @@ impl LockManager {
     /// Percent-encode reserved characters in user names, passwords and parameter values. To avoid encoding a
     /// password, pass it to [`password`](LockManagerBuilder::password) instead.
     ///
+    /// Stray text that could change the name of the locks is an error: a comment, a second `?`, parameters without
+    /// a `?`, and whitespace or quotes around the namespace. Percent-encode such a character if it is intended.
+    ///
     /// # Errors
     /// - [`LockError::Config`] if the URL is invalid. The message never shows the password.
     /// - [`LockError::Config`] if the server is unsupported: a cluster node behind a `redis://` URL, a

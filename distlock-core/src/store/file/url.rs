@@ -2,12 +2,17 @@
 
 use std::path::{self, PathBuf};
 
-use crate::store::{overrides::Overrides, url::query};
+use crate::store::{
+    overrides::Overrides,
+    url::{query, stray},
+};
 
 /// Parses the part of a URL after `file:`, and merges its settings into `builder`. Returns an absolute path, so
 /// that the locks do not move if the program changes its working directory.
 pub(super) fn parse(rest: &str, builder: &mut Overrides) -> Result<PathBuf, String> {
-    let (location, parameters) = rest.split_once('?').unwrap_or((rest, ""));
+    let (location, parameters) = stray::split_query(rest)?;
+    // Unlike a database, a misspelled directory is simply created.
+    stray::check_ends("path", location)?;
     let path = path_of(location, cfg!(windows))?;
     query::set_only_common("file", parameters, builder)?;
     path::absolute(&path).map_err(|error| format!("failed to resolve the lock directory `{path}`: {error}"))

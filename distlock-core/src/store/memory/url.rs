@@ -4,12 +4,12 @@ use super::MemoryStore;
 use crate::store::{
     factory::StoreFactory,
     overrides::{Accepts, Overrides},
-    url::query,
+    url::{query, stray},
 };
 
 /// Parses the part of a URL after `memory://`, and merges its settings into `builder`.
 pub(in crate::store) fn parse(rest: &str, builder: &mut Overrides) -> Result<StoreFactory, String> {
-    let (location, parameters) = rest.split_once('?').unwrap_or((rest, ""));
+    let (location, parameters) = stray::split_query(rest)?;
     if !location.is_empty() {
         return Err(
             "`memory://` does not accept a host or path, only parameters; each manager gets a separate \

@@ -1,12 +1,14 @@
 //! The parts of a URL that are the same for all stores.
 //!
-//! [`query`] has the parameters that all stores share, and `duration` parses the durations in them.
+//! [`stray`] splits off the query string and rejects stray text, [`query`] has the parameters that all stores
+//! share, and `duration` parses the durations in them.
 //!
 //! Error messages show only the scheme and recognised parameter names, because any other part of a URL may
 //! contain a password.
 
 mod duration;
 pub(super) mod query;
+pub(super) mod stray;
 
 pub use duration::parse as parse_duration;
 
@@ -20,7 +22,7 @@ pub(crate) const SUPPORTED_URLS: &str = "`redis://host[:port][/db]`, `unix:///pa
 /// Trims a URL, and splits it at `://`. A `file:` URL keeps its slashes, because a relative path has none.
 pub(super) fn split_scheme(url: &str) -> Result<(&str, &str), String> {
     let url = url.trim_start_matches(is_invisible);
-    // Do not trim a trailing namespace. Running programs may already hold locks under the untrimmed name.
+    // Leave a trailing namespace for `stray` to reject. Running programs may hold locks under the untrimmed name.
     let ends_with_namespace =
         url.rsplit(['?', '&']).next().is_some_and(|last| last.starts_with("namespace="));
     let url = if ends_with_namespace { url } else { url.trim_end_matches(is_invisible) };
@@ -30,14 +32,16 @@ pub(super) fn split_scheme(url: &str) -> Result<(&str, &str), String> {
     if url.starts_with(is_quote) || url.split('?').next().is_some_and(|location| location.ends_with(is_quote))
     {
         return Err(
-            "the URL is wrapped in quotes; remove them (some env files keep quotes as part of the value)"
+            "the URL is wrapped in quotes; remove them (some env files keep quotes as part of the value), or write \
+             a quote that is part of a name as `%22` or `%27`"
                 .to_owned(),
         );
     }
     if let Some(parts) = url.split_once(':').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("file")) {
         return Ok(parts);
     }
-    if url.starts_with(['/', '.', '~']) && !url.starts_with("//") {
+    let has_drive = matches!(url.as_bytes(), [b'A'..=b'Z' | b'a'..=b'z', b':', b'/' | b'\\', ..]);
+    if has_drive || (url.starts_with(['/', '.', '~']) && !url.starts_with("//")) {
         return Err(
             "the URL is a path; write `file:///directory` for a lock directory, `file://./directory` for a \
                     relative one, or `unix:///path` for a Redis socket (`~` is not expanded)"

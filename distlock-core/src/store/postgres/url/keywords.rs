@@ -9,7 +9,10 @@ use percent_encoding::percent_decode_str;
 use crate::{
     store::{
         overrides::Overrides,
-        url::query::{self, COMMON},
+        url::{
+            query::{self, COMMON},
+            stray,
+        },
     },
     telemetry::events,
 };
@@ -96,15 +99,12 @@ impl Keywords {
     pub(super) fn parse(url: &str, builder: &mut Overrides) -> Result<Self, String> {
         let mut keywords = Self::default();
         let (login, rest) = split_login(url);
-        let (location, parameters) = rest.split_once('?').unwrap_or((rest, ""));
+        let (location, parameters) = stray::split_query(rest)?;
         let (hosts, database) = location.split_once('/').unwrap_or((location, ""));
         if database.contains('@') {
             return Err("the URL contains `@` after `/`; encode `/` in a password as `%2F`, or `@` in the \
                         database name as `%40`"
                 .to_owned());
-        }
-        if location.contains('&') && location.contains('=') {
-            return Err("the URL's parameters start with `&`; put `?` before the first one".to_owned());
         }
         let (user, password) = login.split_once(':').unwrap_or((login, ""));
         let (names, ports): (Vec<_>, Vec<_>) = hosts.split(',').map(split_port).unzip();
@@ -132,10 +132,6 @@ impl Keywords {
             let written = decoded("parameter name", written)?;
             let name =
                 ALIASES.iter().find(|(alias, _)| *alias == written).map_or(&*written, |(_, name)| name);
-            // In `?schema=public?sslmode=require`, the second parameter would be lost.
-            if name != "password" && value.split_once('?').is_some_and(|(_, after)| after.contains('=')) {
-                return Err("the URL has a second `?`; separate parameters with `&`".to_owned());
-            }
             if let Some(setting) = name.strip_prefix("options[").and_then(|rest| rest.strip_suffix(']')) {
                 // sqlx's form for one server setting.
                 let value = query::decoded("options", value)?.replace('\\', r"\\").replace(' ', r"\ ");

@@ -8,7 +8,7 @@ use crate::store::{
     factory::StoreFactory,
     overrides::{Accepts, Overrides},
     redis::settings::RedisSettings,
-    url::needs_feature,
+    url::{needs_feature, stray},
 };
 
 mod open;
@@ -96,21 +96,28 @@ pub(in crate::store) fn parse(
     if scheme.has_tls && cfg!(not(feature = "tls")) {
         return Err(needs_feature(&format!("{written}://"), "tls"));
     }
+    let (login, after_login) = split_login(rest);
+    let (location, query) = stray::split_query(after_login)?;
     if rest.contains('#') {
         return Err(
-            "the URL contains `#`, which starts a fragment; encode it as `%23` in a password or parameter \
-             (`#insecure` is not supported because it accepts any certificate; pass the server's CA to \
-             `.tls(..)` instead)"
+            "the URL contains `#`, which starts a fragment; remove it if it starts a comment, or encode it as \
+             `%23` in a password or parameter (`#insecure` is not supported because it accepts any certificate; \
+             pass the server's CA to `.tls(..)` instead)"
                 .to_owned(),
         );
     }
-    let (location, query) = rest.split_once('?').unwrap_or((rest, ""));
     if scheme.kind != Kind::Socket {
         check_hosts(rest)?;
     }
     let parameters = Parameters::parse(query, scheme, &name, builder)?;
-    let url = RedisUrl { scheme, name, location: location.to_owned(), parameters };
+    let url = RedisUrl { scheme, name, location: format!("{login}{location}"), parameters };
     Ok(StoreFactory::new(scheme.accepts(), |settings| url.open_servers(settings)))
+}
+
+/// Splits off `user:password@`, including the `@`.
+fn split_login(rest: &str) -> (&str, &str) {
+    let authority = rest.split(['/', '?']).next().unwrap_or_default();
+    rest.split_at(authority.rfind('@').map_or(0, |at| at + 1))
 }
 
 /// Checks the part after `://` for an unbracketed IPv6 address, and for a `/` or `?` inside the credentials.

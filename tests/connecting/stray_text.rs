@@ -1,0 +1,139 @@
+//! Stray text in a URL never becomes part of a lock's name, on any store.
+
+use distlock::{
+    LockError, LockManager,
+    store::{FileStore, PostgresStore},
+};
+use test_support::{PostgresServer, RedisServer, TempDir};
+
+use super::SOON;
+
+/// A URL of each kind. `build` does not connect, so the servers and the directory do not have to exist.
+const URLS: [&str; 10] = [
+    "memory://",
+    "file:///srv/locks",
+    "postgres://app:hunter2@db.test/shop",
+    "postgres://app:hunter2@db.test",
+    "redis://:hunter2@redis.test/2",
+    "redis://redis.test",
+    "unix:///run/redis.sock",
+    "redis-cluster://one.test,two.test",
+    "redis-sentinel://one.test,two.test/shop",
+    "redlock://one.test,two.test,three.test",
+];
+
+#[track_caller]
+fn assert_rejected(url: &str, cause: &str, encoded: &str) {
+    let Err(error) = LockManager::builder().url(url).build() else { panic!("{url:?} was accepted") };
+    let message = error.to_string();
+    assert!(matches!(error, LockError::Config { .. }), "{url:?}: {message}");
+    assert!(message.contains(cause) && message.contains(&format!("`{encoded}`")), "{url:?}: {message}");
+    assert!(!message.contains("hunter2"), "{message}");
+}
+
+#[test]
+fn every_store_rejects_stray_text_with_its_cause_and_its_encoding() {
+    for (text, cause, encoded) in [
+        (" # shared", "a comment", "%23"),
+        ("\t#shared", "a comment", "%23"),
+        (" #12 is the ticket", "a comment", "%23"),
+        (" # why? see /etc/shop", "a comment", "%23"),
+        (" #?namespace=old", "a comment", "%23"),
+        ("?namespace=shop # prod", "a comment", "%23"),
+        ("?namespace=shop # ask ops@example.test", "a comment", "%23"),
+        ("?namespace=shop#prod", "a comment", "%23"),
+        ("?owner=web # &namespace=old", "a comment", "%23"),
+        ("?namespace=shop& # prod", "a comment", "%23"),
+        ("?namespace=shop?ttl=10s", "a second `?`", "%3F"),
+        ("?owner=web?namespace=shop", "a second `?`", "%3F"),
+        ("?password=hunter2?namespace=shop", "a second `?`", "%3F"),
+        ("?namespace=shop?", "a second `?`", "%3F"),
+        ("??namespace=shop", "a second `?`", "%3F"),
+        ("&ttl=10s", "start with `&`", "%26"),
+        ("&ttl=10s?namespace=shop", "start with `&`", "%26"),
+        ("?namespace=shop;ttl=10s", "another parameter", "%3D"),
+        ("?namespace=shop\r", "Windows line endings", "%0D"),
+        ("?namespace=shop\r&ttl=10s", "Windows line endings", "%0D"),
+        ("?namespace=shop\n", "a line break", "%0A"),
+        ("?namespace=shop\nPORT=80", "a line break", "%0A"),
+        ("?namespace=shop ", "ends with whitespace", "%20"),
+        ("?namespace= shop", "starts with whitespace", "%20"),
+        ("?namespace=shop\u{a0}", "invisible character", "%C2%A0"),
+        ("?namespace=\"shop\"", "a quote", "%22"),
+        ("?namespace=shop'", "a quote", "%27"),
+        ("\"", "quotes", "%22"),
+    ] {
+        for url in URLS {
+            assert_rejected(&format!("{url}{text}"), cause, encoded);
+        }
+    }
+    for url in URLS {
+        assert_rejected(&format!("'{url}?namespace=shop'"), "quotes", "%27");
+    }
+}
+
+#[test]
+fn whitespace_between_a_directory_and_its_parameters_is_rejected() {
+    assert_rejected("file:///srv/locks ?ttl=10s", "path ends with whitespace", "%20");
+    assert_rejected("file:///srv/locks\r?ttl=10s", "Windows line endings", "%0D");
+}
+
+#[test]
+fn a_store_that_is_opened_directly_rejects_a_comment() {
+    let file = FileStore::open("file:///srv/locks # shared").unwrap_err();
+    let postgres = PostgresStore::open("postgres://db.test/shop # shared").unwrap_err();
+    for error in [file, postgres] {
+        assert!(error.to_string().contains("a comment"), "{error}");
+    }
+}
+
+#[test]
+fn a_password_is_not_checked_for_stray_text() {
+    for url in [
+        "postgres://app:a #b&c=d@db.test/shop",
+        "postgres://db.test/shop?password=a #b?c=d",
+        "redis://:a&ttl=b@redis.test",
+        "redis://redis.test?pass=a?b=c",
+    ] {
+        LockManager::builder().url(url).build().unwrap_or_else(|error| panic!("{url}: {error}"));
+    }
+}
+
+#[tokio::test]
+async fn a_directory_keeps_the_characters_that_are_part_of_its_name() {
+    let parent = TempDir::new();
+    for name in ["c#", "job #12", "R&D"] {
+        std::fs::create_dir(parent.path().join(name)).unwrap();
+    }
+    for (written, name) in [
+        ("c#/a#b", "c#/a#b"),
+        ("job #12/locks", "job #12/locks"),
+        ("R&D/year=2030", "R&D/year=2030"),
+        ("o'brien", "o'brien"),
+        ("locks %23 shared", "locks # shared"),
+        ("locks%26ttl=10s", "locks&ttl=10s"),
+        ("locks%20?ttl=10s", "locks "),
+        ("trimmed \r\n", "trimmed"),
+    ] {
+        let url = format!("file://{}/{written}", parent.path().display());
+        LockManager::builder().url(url).response_timeout(SOON).connect().await.unwrap();
+        assert!(parent.path().join(name).is_dir(), "{written:?}");
+    }
+}
+
+/// A rolling deployment relies on this, if its earlier processes have stray text in their namespace.
+#[tokio::test]
+async fn an_encoded_character_is_part_of_the_namespace_on_every_store() {
+    let (directory, redis, postgres) = (TempDir::new(), RedisServer::start(), PostgresServer::start());
+    let builder = |url: String| LockManager::builder().url(url).response_timeout(SOON);
+    for url in [directory.lock_url(), redis.url(), postgres.url()] {
+        for (written, namespace) in
+            [("shop %23 prod", "shop # prod"), ("shop%3Fttl=10s", "shop?ttl=10s"), ("shop%0D", "shop\r")]
+        {
+            let by_builder = builder(url.clone()).namespace(namespace).connect().await.unwrap();
+            let by_url = builder(format!("{url}?namespace={written}")).connect().await.unwrap();
+            let _held = by_builder.lock("job").acquire().await.unwrap();
+            assert!(by_url.lock("job").try_acquire().await.unwrap().is_none(), "{url}: {written}");
+        }
+    }
+}
