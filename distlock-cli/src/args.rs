@@ -114,6 +114,20 @@ pub(crate) enum Command {
     Schema,
 }
 
+impl Command {
+    /// Returns the lock keys on the command line.
+    pub(crate) fn keys(&self) -> Vec<&String> {
+        match self {
+            Self::Run(RunOptions { key, and, .. }) => [key].into_iter().chain(and).collect(),
+            Self::Who(WhoOptions { key, .. })
+            | Self::Wait(WaitOptions { key, .. })
+            | Self::Break(BreakOptions { key, .. })
+            | Self::Forget(ForgetOptions { key, .. }) => vec![key],
+            Self::Ls(_) | Self::Top(_) | Self::Ui(_) | Self::Doctor(_) | Self::Schema => Vec::new(),
+        }
+    }
+}
+
 /// Shows a live view of the locks in the terminal
 ///
 /// Press `d` to switch between the held locks and the completion records, and `q` to quit.

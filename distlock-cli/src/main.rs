@@ -12,7 +12,7 @@
 
 use std::process::ExitCode;
 
-use distlock_core::PostgresStore;
+use distlock_core::{__private::is_invisible, PostgresStore};
 
 mod args;
 #[cfg(unix)]
@@ -37,7 +37,7 @@ mod ui;
 mod watch;
 
 use args::{Cli, Command};
-use failure::Failure;
+use failure::{Failure, print_stderr};
 use server::Servers;
 
 fn main() -> ExitCode {
@@ -59,6 +59,9 @@ fn dispatch(cli: &Cli) -> Result<u8, Failure> {
         .enable_all()
         .build()
         .map_err(|error| Failure::io(format!("failed to start the tokio runtime: {error}")))?;
+    for key in cli.command.keys() {
+        warn_about_key(key);
+    }
     let servers = || Servers::from_options(&cli.servers);
     let status = match &cli.command {
         #[cfg(unix)]
@@ -80,6 +83,16 @@ fn dispatch(cli: &Cli) -> Result<u8, Failure> {
     // A pending DNS lookup must not delay the exit.
     runtime.shutdown_background();
     status
+}
+
+/// Prints a warning if a key has whitespace around it, as a line from a file with Windows line endings does. Any
+/// string is a valid key, so this is not an error.
+fn warn_about_key(key: &str) {
+    if key.starts_with(is_invisible) || key.ends_with(is_invisible) {
+        print_stderr(&format!(
+            "the key {key:?} starts or ends with whitespace; programs that omit that character lock a different key"
+        ));
+    }
 }
 
 /// Returns a future that completes on SIGINT or SIGTERM. On Unix, the handlers are installed by this call,

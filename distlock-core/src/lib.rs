@@ -124,7 +124,10 @@ pub mod __private {
         guard::{Detached, LockedBody, PollChecks},
         manager::{HasManager, current_manager},
         request::acquire,
-        store::{share_presence, url::parse_duration},
+        store::{
+            share_presence,
+            url::{is_invisible, parse_duration},
+        },
         telemetry::events::{function_not_run, function_skipped, function_stopped},
     };
     pub use crate::{

@@ -45,6 +45,26 @@ async fn a_namespace_that_was_pasted_with_its_line_break_is_named() {
 }
 
 #[tokio::test]
+async fn every_subcommand_warns_about_a_key_with_whitespace_around_it() {
+    let server = RedisServer::start();
+    for (key, expected) in [("job\r", 1), (" job", 1), ("\u{feff}job", 1), ("nightly job", 0)] {
+        for (arguments, status) in [
+            (&["run", key, "--", "true"][..], 0),
+            (&["run", "other", "--and", key, "--", "true"], 0),
+            (&["wait", key], 0),
+            (&["who", key], 1),
+            (&["break", key, "--yes"], 1),
+            (&["forget", key], 1),
+        ] {
+            let outcome = outcome(&mut distlock_at(&server.url(), arguments)).await;
+            let warnings =
+                outcome.stderr.matches(&format!("the key {key:?} starts or ends with whitespace")).count();
+            assert_eq!((outcome.status, warnings), (status, expected), "{arguments:?}: {}", outcome.stderr);
+        }
+    }
+}
+
+#[tokio::test]
 async fn run_warns_about_an_evicting_server_without_sending_more_commands() {
     let server = RedisServer::start_with(&["--maxmemory", "100mb", "--maxmemory-policy", "volatile-lru"]);
     let run = async || outcome(&mut distlock_at(&server.url(), &["run", "k", "--", "echo", "ran"])).await;

@@ -83,7 +83,7 @@ pub(super) fn needs_feature(part: &str, feature: &str) -> String {
 
 /// Returns whether a character is invisible at the start or end of a string, like a newline or a byte order
 /// mark from a file.
-pub(crate) fn is_invisible(char: char) -> bool {
+pub fn is_invisible(char: char) -> bool {
     char.is_whitespace()
         || char.is_control()
         || matches!(char, '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}')
