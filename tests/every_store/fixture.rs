@@ -46,7 +46,7 @@ impl Fixture {
         Self::Postgres(server, Some(pooler))
     }
 
-    fn url(&self) -> String {
+    pub(super) fn url(&self) -> String {
         match self {
             Self::Memory(_) => no_server(),
             Self::File(directory, _) => directory.lock_url(),

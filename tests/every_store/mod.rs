@@ -30,6 +30,7 @@ macro_rules! on_every_store {
     };
 }
 
+mod blocking;
 mod cancellation;
 mod events;
 pub(crate) mod fixture;

@@ -13,13 +13,14 @@ use tokio::runtime::{Builder, Handle, Runtime};
 
 use super::SOON;
 
-/// Checks that a thread locks, excludes, and releases by a drop.
+/// Checks that a thread locks, excludes, and releases by a drop or by a blocking call.
 fn locks_and_releases(locks: &LockManager) {
     let guard = locks.lock("order:42").blocking_acquire().unwrap();
     assert!(guard.is_held());
     assert!(matches!(locks.lock("order:42").blocking_acquire(), Err(LockError::Busy { .. })));
     drop(guard);
-    drop(locks.lock("order:42").wait(SOON).blocking_acquire().unwrap());
+    locks.lock("order:42").wait(SOON).blocking_acquire().unwrap().blocking_release().unwrap();
+    locks.lock("order:42").blocking_acquire().unwrap().blocking_release().unwrap();
 }
 
 #[test]
@@ -135,4 +136,31 @@ async fn a_blocking_acquire_in_a_task_panics_and_sends_nothing() {
     assert!(message.contains("block"), "{message}");
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert_eq!(server.calls(&["set"]).await, 0);
+}
+
+#[tokio::test]
+async fn a_blocking_release_in_a_task_panics_and_releases_in_the_background() {
+    let locks = LockManager::in_memory();
+    let guard = locks.lock("order:42").acquire().await.unwrap();
+    catch_unwind(AssertUnwindSafe(|| guard.blocking_release())).unwrap_err();
+    drop(locks.lock("order:42").wait(SOON).acquire().await.unwrap());
+}
+
+#[test]
+fn a_blocking_release_whose_runtime_shuts_down_reports_an_unknown_outcome() {
+    let (server, runtime) = (RedisServer::start(), Runtime::new().unwrap());
+    let builder = LockManager::builder().url(server.url()).response_timeout(SOON * 10);
+    let locks = builder.runtime(runtime.handle().clone()).build().unwrap();
+    let guard = locks.lock("order:42").blocking_acquire().unwrap();
+    runtime.block_on(server.command::<()>(&["CLIENT", "PAUSE", "600000", "WRITE"]));
+    let release = thread::spawn(move || guard.blocking_release());
+    let is_paused =
+        async || !server.command::<String>(&["INFO", "clients"]).await.contains("blocked_clients:0");
+    runtime.block_on(eventually(SOON, is_paused));
+    drop(runtime);
+    let released = release.join().unwrap();
+    assert!(
+        matches!(&released, Err(LockError::Store { source, .. }) if source.outcome_unknown()),
+        "{released:?}"
+    );
 }

@@ -73,7 +73,8 @@ pub use transaction::{CommitValue, SqlExecutor, SqlTransaction};
 /// # Releasing
 /// Dropping the guard releases the lock in the background. It does not block, and works from any thread. If
 /// the process exits before the release is sent, the key stays locked until the TTL expires. To wait for the
-/// server's confirmation, call [`release`](Self::release).
+/// server's confirmation, call [`release`](Self::release), or [`blocking_release`](Self::blocking_release) in
+/// synchronous code.
 ///
 /// Bind the guard to a variable, as in `let _guard = ..`. Both `let _ = ..` and a condition such as
 /// `try_acquire().await?.is_some()` drop the guard immediately, and rustc does not warn about either by

@@ -23,13 +23,15 @@ use crate::{
         state::Phase,
         wait_queue::WaitQueue,
     },
+    runtime::blocking,
     store::retry::{Resending, poll_once},
     telemetry::events,
     types::{
         clock::Moment,
-        error::{LockError, LostReason, StoreError},
-        options::Release,
+        error::{LockError, LostReason, StoreError, StoreErrorKind},
+        options::{Release, misuse},
     },
+    util::sync::Mutex,
 };
 
 impl LockGuard {
@@ -44,7 +46,7 @@ impl LockGuard {
     /// - [`LockError::Store`] if the store did not confirm the release. distlock keeps retrying in the
     ///   background until the TTL expires.
     /// - [`LockError::Config`] if called outside a tokio runtime. The runtime that acquired the lock then
-    ///   releases it in the background.
+    ///   releases it in the background. In synchronous code, call [`blocking_release`](Self::blocking_release).
     ///
     /// With `once`, this method also fails if the store did not confirm the completion record. If the guard
     /// was still [held](Self::is_held) when you called this method, distlock keeps trying to store the record in
@@ -84,6 +86,56 @@ impl LockGuard {
             return recorded.and(released);
         }
         self.release_key(Moment::now()).await
+    }
+
+    /// Releases the lock like [`release`](Self::release), but blocks the current thread.
+    ///
+    /// Use this in synchronous code that may exit soon, such as a plain `fn main`. A dropped guard is released in
+    /// the background, and if the process exits first, the key stays locked until its TTL expires. The release
+    /// itself runs on the manager's [runtime](crate::LockManagerBuilder::runtime).
+    ///
+    /// # Errors
+    /// The same as [`release`](Self::release), except that the caller needs no runtime. Also returns
+    /// [`LockError::Config`] if a background thread is needed and cannot be started.
+    ///
+    /// # Panics
+    /// Panics if called in an asynchronous context, where blocking would stall other tasks. Use
+    /// [`release`](Self::release) there.
+    ///
+    /// # Examples
+    /// ```
+    /// # extern crate distlock_core as distlock;
+    /// # fn main() -> Result<(), distlock::LockError> {
+    /// let manager = distlock::LockManager::in_memory();
+    /// let guard = manager.lock("migrations").blocking_acquire()?;
+    /// // .. the work ..
+    /// guard.blocking_release()?;
+    /// # Ok(()) }
+    /// ```
+    #[track_caller]
+    pub fn blocking_release(self) -> Result<(), LockError> {
+        let (key, manager) = (self.key().to_owned(), Arc::clone(&self.keeper.manager));
+        // The task only takes the guard when it starts, so a runtime that never starts it leaves the guard for the
+        // next runtime.
+        let unreleased = Arc::new(Mutex::new(Some(self)));
+        let release = || {
+            let unreleased = Arc::clone(&unreleased);
+            async move {
+                let guard = unreleased.lock().take()?;
+                Some(guard.release().await)
+            }
+        };
+        match blocking::block_on(manager.runtime.as_ref(), release) {
+            Ok(Some(released)) => released,
+            Ok(None) => {
+                let detail = "the manager's runtime shut down before the store confirmed the release";
+                Err(StoreError::new(StoreErrorKind::Disconnected, detail).for_key(&key))
+            }
+            Err(error) => {
+                let reason = format!("failed to start the background thread for a blocking release: {error}");
+                Err(misuse(&key, reason))
+            }
+        }
     }
 
     async fn release_key(&self, now: Moment) -> Result<(), LockError> {

@@ -431,14 +431,14 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets the tokio runtime that [`blocking_acquire`](crate::LockRequest::blocking_acquire) uses to acquire
-    /// and release locks.
+    /// Sets the tokio runtime that [`blocking_acquire`](crate::LockRequest::blocking_acquire) and
+    /// [`blocking_release`](crate::LockGuard::blocking_release) run on.
     ///
-    /// The runtime must keep running for as long as those locks are held. This setting does not affect async
-    /// calls, which run wherever they are awaited.
+    /// The runtime must keep running for as long as locks from `blocking_acquire` are held. This setting does not
+    /// affect async calls, which run wherever they are awaited.
     ///
     /// The default is the current runtime when the manager is created, if that runtime is multi-threaded. If
-    /// there is no such runtime, or it has shut down, or it does not start the acquire within 200 ms,
+    /// there is no such runtime, or it has shut down, or it does not start the call within 200 ms,
     /// distlock uses a background thread instead. That thread is started on first use.
     pub fn runtime(mut self, runtime: Handle) -> Self {
         self.runtime = Some(runtime);

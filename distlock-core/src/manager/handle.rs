@@ -76,8 +76,6 @@ struct Inner {
     response_timeout: Duration,
     /// The store's restart or failover delay, which is also the maximum TTL.
     grant_delay: Option<GrantDelay>,
-    /// The runtime for `blocking_acquire`. `None` selects this crate's background thread.
-    runtime: Option<Handle>,
 }
 
 impl LockManager {
@@ -93,14 +91,14 @@ impl LockManager {
         crate::telemetry::describe();
         // A current-thread runtime may have nobody driving it while the caller blocks.
         let is_driven = |runtime: &Handle| runtime.runtime_flavor() != RuntimeFlavor::CurrentThread;
+        let runtime = runtime.or_else(|| Handle::try_current().ok().filter(is_driven));
         let inner = Inner {
-            state: Arc::new(ManagerState::new(store, settings.label)),
+            state: Arc::new(ManagerState::new(store, settings.label, runtime)),
             keepers: Arc::default(),
             namespace: settings.namespace().to_owned(),
             ttl,
             response_timeout: settings.response_timeout,
             grant_delay,
-            runtime: runtime.or_else(|| Handle::try_current().ok().filter(is_driven)),
         };
         registry::register(&inner.state);
         Self { inner: Arc::new(inner) }
@@ -282,7 +280,7 @@ impl LockManager {
 
     /// Returns the runtime for `blocking_acquire`.
     pub(crate) fn runtime(&self) -> Option<&Handle> {
-        self.inner.runtime.as_ref()
+        self.inner.state.runtime.as_ref()
     }
 
     pub(crate) fn grant_delay(&self) -> Option<GrantDelay> {

@@ -714,7 +714,7 @@ impl LockRequest {
     /// runs on the manager's [runtime](crate::LockManagerBuilder::runtime).
     ///
     /// You can move the guard to another thread. Dropping the guard releases the lock without blocking, from
-    /// any thread.
+    /// any thread. If the process may exit soon, call [`LockGuard::blocking_release`] to wait for the release.
     ///
     /// # Errors
     /// The same as [`acquire`](Self::acquire). Also returns [`LockError::Config`] if a background thread is
@@ -731,7 +731,7 @@ impl LockRequest {
     /// let manager = distlock::LockManager::in_memory();
     /// let guard = manager.lock("report:7").blocking_acquire()?;
     /// assert!(guard.is_held());
-    /// drop(guard);
+    /// guard.blocking_release()?;
     /// # Ok(()) }
     /// ```
     #[track_caller]

@@ -296,7 +296,7 @@ mod tests {
     const TTL: Duration = Duration::from_secs(30);
 
     fn keeper() -> Keeper {
-        let manager = Arc::new(ManagerState::new(Box::new(MemoryStore::new()), None));
+        let manager = Arc::new(ManagerState::new(Box::new(MemoryStore::new()), None, None));
         Keeper::for_current_runtime(&manager, &Arc::default()).unwrap()
     }
 
@@ -323,7 +323,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_keeper_whose_task_has_ended_is_started_again() {
         let (manager, keepers) =
-            (Arc::new(ManagerState::new(Box::new(MemoryStore::new()), None)), Arc::default());
+            (Arc::new(ManagerState::new(Box::new(MemoryStore::new()), None, None)), Arc::default());
         let here = || Keeper::for_current_runtime(&manager, &keepers).unwrap();
         here().close();
         let sent = Moment::now();

@@ -14,6 +14,7 @@ use std::{
 };
 
 use futures_util::future::{join, join_all};
+use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use crate::{
@@ -51,6 +52,8 @@ pub(crate) struct ManagerState {
     pub(crate) capabilities: Capabilities,
     /// The label in this manager's owner tokens, or `None` to use the process's label.
     pub(crate) label: Option<Label>,
+    /// The runtime for blocking calls. `None` selects this crate's background thread.
+    pub(crate) runtime: Option<Handle>,
     failed_releases: AtomicU64,
     /// Measures clock drift from fenced grants.
     pub(crate) server_clock: ServerClock,
@@ -76,12 +79,13 @@ pub(crate) enum Phase {
 }
 
 impl ManagerState {
-    pub(crate) fn new(store: Box<dyn Store>, label: Option<Label>) -> Self {
+    pub(crate) fn new(store: Box<dyn Store>, label: Option<Label>, runtime: Option<Handle>) -> Self {
         Self {
             capabilities: Capabilities::of(&*store),
             store,
             databases: Mutex::default(),
             label,
+            runtime,
             failed_releases: AtomicU64::new(0),
             server_clock: ServerClock::default(),
             phase: AtomicU8::new(Phase::Running as u8),
