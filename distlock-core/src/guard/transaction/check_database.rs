@@ -15,8 +15,9 @@ impl LockManager {
     /// [`commit_done`](crate::LockGuard::commit_done) or tickets. With a wrong URL, those would only fail after your
     /// function has done its other work, such as charging a card.
     ///
-    /// `pool` is a `&tokio_postgres::Client`, or with the `sqlx` feature a `&sqlx::PgPool`. This method takes a lock with a
-    /// random key, and checks its ticket through `pool`. So it also verifies the privileges of the pool's role.
+    /// `pool` is a `&tokio_postgres::Client`, or with the `sqlx` feature a `&sqlx::PgPool` of sqlx 0.9. For
+    /// another driver, pass any [`SqlExecutor`], such as the wrapper of a new transaction. This method takes a lock with
+    /// a random key, and checks its ticket through `pool`. So it also verifies the privileges of the pool's role.
     ///
     /// # Errors
     /// - [`LockError::Config`] if the locks are in another store or database, or if the pool cannot check them.

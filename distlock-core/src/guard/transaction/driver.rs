@@ -7,8 +7,16 @@ use tokio_postgres::types::{ToSql, Type};
 /// A pool, connection or transaction of a PostgreSQL driver, as
 /// [`LockManager::check_database`](crate::LockManager::check_database) takes it.
 ///
-/// distlock implements this for tokio-postgres, and with the `sqlx` feature for sqlx. For another driver, implement
-/// it for a wrapper of the driver's type, or pass a [ticket](crate::LockGuard::ticket) to the SQL functions yourself.
+/// distlock implements this for tokio-postgres, and with the `sqlx` feature for sqlx 0.9. For another driver,
+/// implement it for a wrapper of the driver's type, or pass a [ticket](crate::LockGuard::ticket) to the SQL functions
+/// yourself.
+#[diagnostic::on_unimplemented(
+    message = "distlock cannot run queries through `{Self}`",
+    note = "`check_database` takes a `&tokio_postgres::Client` or a `&sqlx::PgPool`; `check`, `commit` and `commit_done` take a transaction",
+    note = "for sqlx 0.9, enable the `sqlx` feature of distlock",
+    note = "for sqlx 0.8, copy the `Checked` wrapper from the manual (`distlock::guide::postgres`, \"sqlx 0.8 and other wrappers\"), and pass `Checked(tx)`, or `Checked(pool.begin().await?)` to `check_database`",
+    note = "for deadpool-postgres, write `let client: &mut tokio_postgres::Client = &mut pooled;`, and pass `client.transaction().await?`, or `&*client` to `check_database`"
+)]
 pub trait SqlExecutor: Send {
     /// The driver's error.
     type Error: Error + Send + Sync + 'static;
@@ -32,7 +40,9 @@ pub trait SqlExecutor: Send {
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a PostgreSQL transaction that distlock can commit",
     note = "pass a `tokio_postgres::Transaction` or a `sqlx::Transaction`: by value to commit it, or as `&mut` to `check`",
-    note = "for sqlx, enable the `sqlx` feature of distlock",
+    note = "for sqlx 0.9, enable the `sqlx` feature of distlock",
+    note = "for sqlx 0.8, copy the `Checked` wrapper from the manual (`distlock::guide::postgres`, \"sqlx 0.8 and other wrappers\"), and pass `Checked(tx)`",
+    note = "for deadpool-postgres, write `let client: &mut tokio_postgres::Client = &mut pooled;`, and pass `client.transaction().await?`",
     note = "for another driver, pass `lock.ticket()` to `distlock.check`, or `lock.done_ticket()` to `distlock.done`"
 )]
 pub trait SqlTransaction: SqlExecutor {

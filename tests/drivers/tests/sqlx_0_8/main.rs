@@ -51,3 +51,15 @@ async fn the_wrapper_rejects_a_stale_or_ended_transaction_and_commits_a_valid_on
     lock.commit_done(tx, ()).await.unwrap();
     assert_eq!((count("payments").await, count("distlock.completions").await), (1, 1));
 }
+
+/// The compiler's note recommends this call.
+#[tokio::test]
+async fn check_database_takes_the_wrapper_of_a_new_transaction() {
+    let server = PostgresServer::start();
+    let locks = LockManager::connect(server.url()).await.unwrap();
+    let pool = sqlx::PgPool::connect(&server.url()).await.unwrap();
+    locks.check_database(Checked(pool.begin().await.unwrap())).await.unwrap();
+    let elsewhere = LockManager::in_memory();
+    elsewhere.check_database(Checked(pool.begin().await.unwrap())).await.unwrap_err();
+    assert_eq!(locks.failed_releases(), 0);
+}
