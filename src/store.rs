@@ -8,6 +8,11 @@
 //! - wrap a built-in store, for example to measure its operations;
 //! - share one [`MemoryStore`] between several managers in a test;
 //! - run Redlock on custom nodes, with [`QuorumStore`].
+//!
+//! # Stability
+//! This module is less stable than the rest of distlock, because it follows the protocol between the manager and its
+//! stores. Semantic versioning applies to it too, but it is the most likely part to change in a release that allows
+//! breaking changes. Do not override or call the methods of [`Store`] that this documentation does not show.
 
 #[cfg(feature = "postgres")]
 pub use distlock_core::PostgresStore;

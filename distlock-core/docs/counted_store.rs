@@ -50,7 +50,7 @@ impl<S: Store> Store for Counted<S> {
         self.store.break_lock(key, holder)
     }
 
-    // The defaults of the next two methods would lose the inner store's guarantees.
+    // The defaults of the next three methods would lose the inner store's guarantees.
 
     fn release_in_order(&self, key: &Key, owner: &OwnerToken) -> StoreFuture<bool> {
         self.store.release_in_order(key, owner)
@@ -58,6 +58,10 @@ impl<S: Store> Store for Counted<S> {
 
     fn keep_taken(&self, key: &Key, owner: &OwnerToken, rest: Duration) -> StoreFuture<bool> {
         self.store.keep_taken(key, owner, rest)
+    }
+
+    fn end_requests(&self) -> StoreFuture<()> {
+        self.store.end_requests()
     }
 
     // The capabilities include read-write locks, which need the wait queue: without it, readers could

@@ -1,6 +1,7 @@
 //! The wrapper in the documentation of the `Store` trait.
 
 use distlock::LockManager;
+use test_support::eventually;
 
 use super::{LONG, TIMEOUT, await_waiters, fixture::Fixture};
 
@@ -37,4 +38,17 @@ async fn the_example_lets_no_reader_overtake_a_waiting_writer(store: Fixture) {
     assert!(readers.lock("catalog").shared().try_acquire().await.unwrap().is_none());
     reading.release().await.unwrap();
     writer.await.unwrap().unwrap().release().await.unwrap();
+}
+
+/// This manager has been granted no lease, so only the wrapper can pass the shutdown on.
+#[tokio::test]
+async fn the_example_passes_a_shutdown_on() {
+    let store = Fixture::postgres();
+    let Fixture::Postgres(server, _) = &store else { unreachable!() };
+    store.manager("setup").await.shutdown().await;
+    let locks = LockManager::builder().store(counted(&store)).build().unwrap();
+    locks.inspect("order").await.unwrap();
+    locks.shutdown().await;
+    let others = "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()";
+    eventually(TIMEOUT, async || server.value::<i64>(others).await == 0).await;
 }

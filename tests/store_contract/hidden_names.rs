@@ -56,3 +56,8 @@ fn code_can_be_generic_over_the_parameter_of_redis_store() {
 
     accept(&distlock::RedisStore::open(&RedisServer::start().url()).unwrap());
 }
+
+#[test]
+fn max_permits_is_the_default_limit_of_a_custom_store() {
+    assert_eq!(distlock::MAX_PERMITS, store::Capabilities::default().max_permits);
+}

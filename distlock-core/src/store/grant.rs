@@ -55,7 +55,7 @@ impl ServerRun {
 
 /// The store behind a grant, and the operations on a completion record whose work is in that store's database.
 pub(crate) trait Database: Send + Sync {
-    /// Does what [`Store::end_requests`](super::Store::end_requests) does, which a wrapper does not forward.
+    /// Does what [`Store::end_requests`](super::Store::end_requests) does, which a wrapper may not forward.
     fn end_requests(self: Arc<Self>) -> Reply<()>;
 
     /// Returns the run of the server that responded last. The server may have restarted since.

@@ -28,9 +28,9 @@ pub const MAX_TTL: Duration = Duration::from_secs(366 * 24 * 60 * 60);
 pub const MAX_KEY_BYTES: usize = 4096;
 /// The maximum number of [permits](crate::LockRequest::permits) of a semaphore on a built-in store: 10,000.
 pub const MAX_BUILT_IN_PERMITS: usize = 10_000;
-/// The maximum number of [permits](crate::LockRequest::permits) of a semaphore on a custom store: 64.
-///
-/// A custom store can declare a higher limit with [`Capabilities::max_permits`](crate::Capabilities::max_permits).
+/// The default of [`Capabilities::max_permits`](crate::Capabilities::max_permits).
+// Hidden, because the name suggests the limit of every store. Existing programs use it.
+#[doc(hidden)]
 pub const MAX_PERMITS: usize = 64;
 
 /// The maximum number of keys in one `lock_all` call.

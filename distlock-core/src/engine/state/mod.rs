@@ -47,7 +47,8 @@ const MIN_KEEP_TIME: Duration = Duration::from_millis(1);
 /// The state shared by a manager, its keepers and its guards.
 pub(crate) struct ManagerState {
     pub(crate) store: Box<dyn Store>,
-    /// The PostgreSQL stores that have granted a lease. If `store` is a wrapper, a shutdown only reaches them from here.
+    /// The PostgreSQL stores that have granted a lease. A shutdown reaches them from here if `store` is a wrapper that
+    /// does not forward `end_requests`.
     databases: Mutex<Vec<Weak<dyn Database>>>,
     pub(crate) capabilities: Capabilities,
     /// The label in this manager's owner tokens, or `None` to use the process's label.

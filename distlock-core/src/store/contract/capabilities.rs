@@ -29,7 +29,7 @@ pub struct Capabilities {
     /// The largest semaphore that the store supports, if [`permits`](Self::permits) is set. The manager rejects
     /// requests with more permits.
     ///
-    /// The default is [`MAX_PERMITS`], and values above [`MAX_BUILT_IN_PERMITS`] count as that limit. If you raise
+    /// The default is 64, and values above [`MAX_BUILT_IN_PERMITS`] count as that limit. If you raise
     /// it, also implement [`Store::inspect_all`].
     pub max_permits: usize,
     /// Whether the store supports read-write locks, where any number of owners hold a

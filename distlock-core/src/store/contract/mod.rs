@@ -54,6 +54,8 @@ pub type StoreFuture<T> = Pin<Box<dyn Future<Output = Result<T, StoreError>> + S
 /// belongs to an *owner*, which is identified by an [`OwnerToken`], and expires after its TTL. The lock manager decides
 /// when to acquire, renew, release and retry.
 ///
+/// This trait and its types are less stable than the rest of distlock. See `distlock::store`.
+///
 /// # Rules for every operation
 /// - **Atomicity.** Each operation must be atomic.
 /// - **Idempotency.** An operation may be sent twice, and the repeat must have no further effect.
@@ -85,6 +87,7 @@ pub type StoreFuture<T> = Pin<Box<dyn Future<Output = Result<T, StoreError>> + S
 ///   [`inspect_all`](Self::inspect_all).
 /// - **Read-write locks:** [`Capabilities::shared`].
 /// - **Listing and force unlock:** [`list`](Self::list) and [`break_lock`](Self::break_lock).
+/// - **Cancelling requests at shutdown:** [`end_requests`](Self::end_requests).
 /// - **Use as a node of a [`QuorumStore`](crate::QuorumStore):**
 ///   [`acquire_proposed`](Self::acquire_proposed), [`raise_fence`](Self::raise_fence),
 ///   [`take_again`](Self::take_again) and [`wait_for_change`](Self::wait_for_change).
@@ -458,11 +461,16 @@ pub trait Store: Send + Sync + 'static {
         Box::pin(ready(Diagnosis::default()))
     }
 
-    /// Called at the start and at the end of a manager's shutdown. Returns once the requests that are in flight now have
-    /// finished or have been cancelled, for a server that would keep running them after this process has exited.
+    /// Waits until the requests that are in flight now have finished, or cancels them on the server.
     ///
-    /// The store may close its connection once it is idle, but must still serve later requests.
-    #[doc(hidden)]
+    /// A manager calls this at the start and at the end of its [shutdown](crate::LockManager::shutdown), and ignores
+    /// errors. Override it if your server would keep running requests after this process has exited, and forward it
+    /// if your store wraps another store. The shutdown sets no deadline, so limit the wait yourself.
+    ///
+    /// The store may close its connection once it is idle, but must still serve later requests, because another
+    /// manager may share the store.
+    ///
+    /// The default does nothing.
     fn end_requests(&self) -> StoreFuture<()> {
         Box::pin(ready(Ok(())))
     }
