@@ -5,6 +5,9 @@
 
 use std::{fs, process::Command};
 
+#[path = "ui/recursion_limit/mod.rs"]
+mod recursion_limit;
+
 /// How cargo has compiled this test. The files of `ui` are compiled with the same `distlock`.
 const RUSTC: &[&str] = &rustc_command::rustc_command!();
 /// The version of the compiler that has written the messages.

@@ -234,28 +234,31 @@ impl Election {
     }
 
     /// Acquires the lock, and retries store errors for as long as [`CampaignErrors`] allows.
-    async fn acquire(&mut self) -> Result<LockGuard, LockError> {
-        self.request.options.check_kind(&self.request.name, self.method)?;
-        loop {
-            if let Some(at) = self.resumes_at {
-                sleep_until(at).await;
-            }
-            let request = &mut self.request;
-            let report = AcquireReport::begin(&request.name, request.template, request.options.wait);
-            match request.call(&Moment::now(), Some(&self.campaign_errors)).await {
-                Ok(guard) => {
-                    report.elected();
-                    // A hand-over is not a response to a request, so it has not been recorded yet.
-                    self.campaign_errors.record_response();
-                    return Ok(guard);
+    #[expect(clippy::manual_async_fn, reason = "declares `Send`")]
+    fn acquire(&mut self) -> impl Future<Output = Result<LockGuard, LockError>> + Send {
+        async move {
+            self.request.options.check_kind(&self.request.name, self.method)?;
+            loop {
+                if let Some(at) = self.resumes_at {
+                    sleep_until(at).await;
                 }
-                Err(error) => {
-                    report.not_elected();
-                    match &error {
-                        LockError::Store { source, .. } if self.campaign_errors.record_error(source) => {
-                            self.back_off();
+                let request = &mut self.request;
+                let report = AcquireReport::begin(&request.name, request.template, request.options.wait);
+                match request.call(&Moment::now(), Some(&self.campaign_errors)).await {
+                    Ok(guard) => {
+                        report.elected();
+                        // A hand-over is not a response to a request, so it has not been recorded yet.
+                        self.campaign_errors.record_response();
+                        return Ok(guard);
+                    }
+                    Err(error) => {
+                        report.not_elected();
+                        match &error {
+                            LockError::Store { source, .. } if self.campaign_errors.record_error(source) => {
+                                self.back_off();
+                            }
+                            _ => return Err(error),
                         }
-                        _ => return Err(error),
                     }
                 }
             }

@@ -36,7 +36,7 @@ impl Detached {
     ///
     /// # Errors
     /// The future fails if the lock is lost, or if the runtime shuts down before the task has finished.
-    pub fn spawn<T, F>(self, locked: F) -> impl Future<Output = Result<T, LockError>>
+    pub fn spawn<T, F>(self, locked: F) -> impl Future<Output = Result<T, LockError>> + Send
     where
         T: Send + 'static,
         F: Future<Output = Result<T, LockError>> + Send + 'static,

@@ -186,11 +186,14 @@ impl LockGuard {
     /// first records the work as completed. Returns no error, because a failure here must not replace the
     /// function's result.
     #[doc(hidden)]
-    pub async fn finish_once(self, result: Option<String>) {
-        if let Some(result) = result {
-            let _ = self.mark_done(&result).await;
+    #[expect(clippy::manual_async_fn, reason = "declares `Send`")]
+    pub fn finish_once(self, result: Option<String>) -> impl Future<Output = ()> + Send {
+        async move {
+            if let Some(result) = result {
+                let _ = self.mark_done(&result).await;
+            }
+            self.finish().await;
         }
-        self.finish().await;
     }
 
     /// Sends a command, and retries transient errors until `deadline` or until the lease is lost.

@@ -70,22 +70,29 @@ impl LockGuard {
     /// # runtime.block_on(example()).unwrap();
     /// ```
     #[doc(alias = "unlock")]
-    pub async fn release(mut self) -> Result<(), LockError> {
-        self.ensure_runtime("release")?;
-        if self.below.is_some() {
-            // Release all keys concurrently.
-            let releases = join_all(self.guards().map(|guard| guard.release_key(Moment::now())));
-            return releases.await.into_iter().collect();
+    pub async fn release(self) -> Result<(), LockError> {
+        self.releasing().await
+    }
+
+    #[expect(clippy::manual_async_fn, reason = "declares `Send`")]
+    fn releasing(mut self) -> impl Future<Output = Result<(), LockError>> + Send {
+        async move {
+            self.ensure_runtime("release")?;
+            if self.below.is_some() {
+                // Release all keys concurrently.
+                let releases = join_all(self.guards().map(|guard| guard.release_key(Moment::now())));
+                return releases.await.into_iter().collect();
+            }
+            if self.lease.options.once.is_some() {
+                // After a loss, the caller may have cancelled the work, so the release does not show that it finished.
+                self.allows_late_record &= self.is_held();
+                // Boxed to keep the future small for a plain release.
+                let recorded = Box::pin(self.mark_done("")).await;
+                let released = self.release_key(Moment::now()).await;
+                return recorded.and(released);
+            }
+            self.release_key(Moment::now()).await
         }
-        if self.lease.options.once.is_some() {
-            // After a loss, the caller may have cancelled the work, so the release does not show that it finished.
-            self.allows_late_record &= self.is_held();
-            // Boxed to keep the future small for a plain release.
-            let recorded = Box::pin(self.mark_done("")).await;
-            let released = self.release_key(Moment::now()).await;
-            return recorded.and(released);
-        }
-        self.release_key(Moment::now()).await
     }
 
     /// Releases the lock like [`release`](Self::release), but blocks the current thread.
@@ -125,7 +132,7 @@ impl LockGuard {
                 Some(guard.release().await)
             }
         };
-        match blocking::block_on(manager.runtime.as_ref(), release) {
+        match blocking::block_on(manager.runtime(), release) {
             Ok(Some(released)) => released,
             Ok(None) => {
                 let detail = "the manager's runtime shut down before the store confirmed the release";
@@ -166,11 +173,14 @@ impl LockGuard {
     /// Releases the lock after the locked function has finished. Returns no error, because a failed release
     /// must not replace the function's result.
     #[doc(hidden)]
-    pub async fn finish(self) {
-        if self.below.is_some() {
-            join_all(self.guards().map(Self::finish_key)).await;
-        } else {
-            self.finish_key().await;
+    #[expect(clippy::manual_async_fn, reason = "declares `Send`")]
+    pub fn finish(self) -> impl Future<Output = ()> + Send {
+        async move {
+            if self.below.is_some() {
+                join_all(self.guards().map(Self::finish_key)).await;
+            } else {
+                self.finish_key().await;
+            }
         }
     }
 

@@ -278,11 +278,6 @@ impl LockManager {
         self.inner.ttl
     }
 
-    /// Returns the runtime for `blocking_acquire`.
-    pub(crate) fn runtime(&self) -> Option<&Handle> {
-        self.inner.state.runtime.as_ref()
-    }
-
     pub(crate) fn grant_delay(&self) -> Option<GrantDelay> {
         self.inner.grant_delay
     }

@@ -648,8 +648,11 @@ impl LockRequest {
     /// Implements [`acquire`](Self::acquire) with a future of less than half the size, which saves memory in
     /// every waiting task. An `async fn` would store the request several times: as its argument, as a local,
     /// and field by field.
+    ///
+    /// The future declares `Send`, as do the others that a locked function awaits. Otherwise rustc would walk through
+    /// all their fields to prove it, which takes half of its recursion limit in the user's crate.
     #[expect(clippy::manual_async_fn, reason = "the size of the future")]
-    fn acquiring(mut self) -> impl Future<Output = Result<LockGuard, LockError>> {
+    fn acquiring(mut self) -> impl Future<Output = Result<LockGuard, LockError>> + Send {
         async move {
             let now = Moment::now();
             let report = {
@@ -749,7 +752,7 @@ impl LockRequest {
             Wait::UpTo(wait) => self.clone().wait(wait.saturating_sub(started.elapsed())).acquire(),
             Wait::No | Wait::Forever => self.clone().acquire(),
         };
-        blocking::block_on(self.manager.runtime(), acquire).unwrap_or_else(|error| {
+        blocking::block_on(self.manager.state().runtime(), acquire).unwrap_or_else(|error| {
             let reason = format!("failed to start the background thread for a blocking acquire: {error}");
             Err(misuse(&self.name, reason))
         })
@@ -884,7 +887,7 @@ impl LockRequest {
 /// Acquires a lock for the attribute's expansion. `request` is an error if no manager was found.
 pub fn acquire(
     request: Result<LockRequest, LockError>,
-) -> impl Future<Output = Result<LockGuard, LockError>> {
+) -> impl Future<Output = Result<LockGuard, LockError>> + Send {
     match request {
         Ok(request) => Either::Left(request.acquiring()),
         Err(error) => Either::Right(ready(Err(error))),

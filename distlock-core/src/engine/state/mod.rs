@@ -5,6 +5,7 @@
 //! - `test_leases` lets tests inspect leases and simulate their loss.
 
 use std::{
+    borrow::Borrow,
     fmt,
     sync::{
         Arc, Weak,
@@ -53,8 +54,9 @@ pub(crate) struct ManagerState {
     pub(crate) capabilities: Capabilities,
     /// The label in this manager's owner tokens, or `None` to use the process's label.
     pub(crate) label: Option<Label>,
-    /// The runtime for blocking calls. `None` selects this crate's background thread.
-    pub(crate) runtime: Option<Handle>,
+    /// A trait object, so that rustc does not walk through all of tokio's scheduler to prove that a user's future is
+    /// `Send`. That takes a quarter of its recursion limit.
+    runtime: Option<Box<dyn Borrow<Handle> + Send + Sync>>,
     failed_releases: AtomicU64,
     /// Measures clock drift from fenced grants.
     pub(crate) server_clock: ServerClock,
@@ -86,7 +88,7 @@ impl ManagerState {
             store,
             databases: Mutex::default(),
             label,
-            runtime,
+            runtime: runtime.map(|runtime| Box::new(runtime) as _),
             failed_releases: AtomicU64::new(0),
             server_clock: ServerClock::default(),
             phase: AtomicU8::new(Phase::Running as u8),
@@ -95,6 +97,11 @@ impl ManagerState {
             #[cfg(feature = "testing")]
             test_leases: test_leases::TestLeases::default(),
         }
+    }
+
+    /// Returns the runtime for blocking calls. `None` selects this crate's background thread.
+    pub(crate) fn runtime(&self) -> Option<&Handle> {
+        self.runtime.as_deref().map(Borrow::borrow)
     }
 
     pub(crate) fn has_reached(&self, phase: Phase) -> bool {
