@@ -17,6 +17,8 @@ mod descriptors;
 pub(crate) mod format;
 #[cfg(target_os = "linux")]
 mod full_disk;
+#[cfg(target_os = "linux")]
+mod host_name;
 mod paths;
 #[cfg(target_os = "linux")]
 mod reboots;

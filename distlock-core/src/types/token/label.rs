@@ -1,6 +1,6 @@
 //! The public label in an owner token.
 
-use std::{env, fs, sync::LazyLock};
+use std::{env, sync::LazyLock};
 
 use crate::util::{sync::Mutex, sys};
 
@@ -16,9 +16,13 @@ static LABELS: Mutex<Vec<Label>> = Mutex::new(Vec::new());
 
 /// The host name, sanitised for use in a label.
 static HOST: LazyLock<String> = LazyLock::new(|| {
-    let from_files = ["/proc/sys/kernel/hostname", "/etc/hostname"].map(|file| fs::read_to_string(file).ok());
+    #[cfg(unix)]
+    let from_kernel = Some(rustix::system::uname().nodename().to_string_lossy().into_owned());
+    #[cfg(not(unix))]
+    let from_kernel = None;
     let from_env = ["HOSTNAME", "COMPUTERNAME"].map(|name| env::var(name).ok());
-    let mut found = from_files.into_iter().chain(from_env).flatten().map(|host| sanitize_label(host.trim()));
+    let mut found =
+        from_kernel.into_iter().chain(from_env.into_iter().flatten()).map(|host| sanitize_label(host.trim()));
     found.find(|host| !host.is_empty()).unwrap_or_else(|| "unknown-host".to_owned())
 });
 
