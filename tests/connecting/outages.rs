@@ -19,6 +19,25 @@ async fn a_server_that_is_down_at_first_is_used_when_it_is_up() {
     works(&locks).await;
 }
 
+/// Windows takes longer to refuse a connection than the default `connect_timeout`, so this is its error for a server that
+/// is down.
+#[tokio::test]
+async fn a_timeout_while_connecting_suggests_that_the_server_is_down() {
+    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = silent.local_addr().unwrap();
+    for url in [
+        format!("redis://{address}"),
+        format!("rediss://{address}"),
+        format!("redis-cluster://{address}"),
+        format!("redis-sentinel://{address}/primary"),
+        format!("postgres://app@{address}/shop"),
+    ] {
+        let builder = LockManager::builder().url(&url).connect_timeout(Duration::from_millis(100));
+        let error = builder.connect().await.unwrap_err();
+        assert!(error.to_string().contains("is the server running?"), "{url}: {error}");
+    }
+}
+
 #[tokio::test]
 async fn a_server_that_goes_down_ends_the_body_and_is_used_again_when_it_is_back() {
     let mut server = RedisServer::start();

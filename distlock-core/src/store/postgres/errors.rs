@@ -116,7 +116,10 @@ pub(super) fn stuck_backends() -> StoreError {
 }
 
 pub(super) fn connect_timed_out(timeout: Duration) -> StoreError {
-    StoreError::new(Unreachable, format!("timed out connecting after {timeout:?}"))
+    StoreError::new(
+        Unreachable,
+        format!("timed out connecting after {timeout:?}; {}", StoreError::IS_IT_RUNNING),
+    )
 }
 
 pub(super) fn closed() -> StoreError {

@@ -165,7 +165,7 @@ fn explain_tls_error(error: &str) -> Option<String> {
         format!(
             "TLS certificate verification failed ({error}); set the CA that signed it with `Tls::ca(..)`, \
              the `cacert` URL parameter or SSL_CERT_FILE, and set a name that it is valid for with \
-             `server_name(..)` or `sni`"
+             `server_name(..)` or `sni`; for a public CA, check that `ca-certificates` is installed"
         )
     } else if error.contains("received fatal alert") && contains(error, &["ertificate", "UnknownCA"]) {
         format!(
@@ -187,10 +187,12 @@ pub(super) fn classify_connect_error(error: RedisError, server: &ConnectionInfo)
     let error = classify(error);
     let detail = match error.kind() {
         // A plaintext server reads the TLS handshake as an incomplete command and waits for the rest.
-        TimedOut if by_tls => {
-            "timed out connecting with TLS; if this is not the server's TLS port, use that port, or a \
-             scheme without TLS such as `redis://`"
-        }
+        TimedOut if by_tls => &format!(
+            "timed out connecting with TLS; {} If this is not the server's TLS port, use that port, or a scheme \
+             without TLS such as `redis://`",
+            StoreError::IS_IT_RUNNING
+        ),
+        TimedOut => &format!("timed out connecting; {}", StoreError::IS_IT_RUNNING),
         Disconnected if hung_up => return explain_immediate_close(error),
         Nonsense => {
             "the Redis handshake failed; check that this is a Redis server, and use `rediss://` for a TLS \

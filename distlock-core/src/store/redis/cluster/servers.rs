@@ -188,7 +188,9 @@ impl Servers {
             *completed_at = Some(Instant::now());
             Ok(())
         });
-        refreshed.await.unwrap_or_else(|_| Err(StoreError::timed_out().before_sending()))
+        refreshed.await.unwrap_or_else(|_| {
+            Err(StoreError::timed_out().with_advice(StoreError::IS_IT_RUNNING).before_sending())
+        })
     }
 
     /// Runs [`refresh`](Self::refresh) for a lock operation, whose future may be dropped or left unpolled

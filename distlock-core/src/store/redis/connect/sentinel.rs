@@ -114,6 +114,9 @@ impl Sentinels {
         if silent > 0 {
             reasons.push(format!("{silent} did not respond within {:?}", self.max_wait));
         }
+        if failed.iter().all(|error| error.kind() == StoreErrorKind::TimedOut) {
+            reasons.push(StoreError::IS_IT_RUNNING.to_owned());
+        }
         let detail =
             format!("no sentinel reported the primary of `{}`: {}", self.service, reasons.join("; "));
         StoreError::new(kind.unwrap_or(StoreErrorKind::Unreachable), detail)
