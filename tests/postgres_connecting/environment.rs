@@ -102,6 +102,13 @@ fn the_platforms_cas_are_only_trusted_together_with_the_host_name() {
 }
 
 #[test]
+fn a_platform_without_cas_is_named_as_the_cause() {
+    let server = Ca::new("ca").server("");
+    let (url, empty) = (named_url(&server, "sslmode=verify-full"), file(&server, "platform.pem", ""));
+    assert_mentions(&connect_with(&server, &url, &[("SSL_CERT_FILE", &empty)]), "install `ca-certificates`");
+}
+
+#[test]
 fn neither_the_url_nor_pgsslmode_turns_off_the_others_verification() {
     let server = trusting_server(&[]);
     let roots = format!("sslrootcert={}", file(&server, "ca.pem", &Ca::new("ca").pem()));

@@ -156,6 +156,10 @@ fn explain_certificate(error: &CertificateError) -> String {
              have at least 2048 bits"
                 .to_owned()
         }
+        _ if is("NoPlatformCas") => {
+            "this system has no CA certificates; install `ca-certificates`, or set `sslrootcert` to the CA certificate"
+                .to_owned()
+        }
         _ if is("CaUsedAsEndEntity") => {
             "it is marked as a CA (`CA:TRUE`); set `sslrootcert` to the server's own certificate, or reissue it \
              without that mark"

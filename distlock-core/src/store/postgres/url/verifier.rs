@@ -1,7 +1,10 @@
 //! Verifies the server's certificate, and its signature of the handshake.
 
+use std::sync::Arc;
+
 use rustls::{
-    CertificateError, DigitallySignedStruct, Error, PeerMisbehaved, RootCertStore, SignatureScheme,
+    CertificateError, DigitallySignedStruct, Error, OtherError, PeerMisbehaved, RootCertStore,
+    SignatureScheme,
     client::{
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
         verify_server_cert_signed_by_trust_anchor, verify_server_name,
@@ -20,6 +23,11 @@ use x509_cert::{
 };
 
 use super::ssl_mode::Mode;
+
+/// Why no certificate can be verified in a scratch image, for example.
+#[derive(Debug, thiserror::Error)]
+#[error("this system has no CA certificates")]
+struct NoPlatformCas;
 
 /// Verifies as much of the server's certificate as the mode requires. The handshake's signatures are always
 /// verified, because channel binding relies on them.
@@ -83,6 +91,9 @@ impl ServerCertVerifier for Verifier {
             return Ok(ServerCertVerified::assertion());
         }
         let certificate = ParsedCertificate::try_from(end_entity)?;
+        if self.roots.is_empty() && self.pinned.is_empty() {
+            return Err(CertificateError::Other(OtherError(Arc::new(NoPlatformCas))).into());
+        }
         let (roots, algorithms) = (&self.roots, self.algorithms.all);
         match verify_server_cert_signed_by_trust_anchor(&certificate, roots, intermediates, now, algorithms) {
             // `openssl req -x509` marks a self-signed certificate as a CA, which rustls rejects for a server.
