@@ -149,6 +149,7 @@ fn check_shard(
     let path = directory.shard(number);
     match File::options().write(true).open(&path) {
         Ok(_) => {}
+        Err(error) if platform::is_in_use(&error) => {}
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(errors::io("open", &path, error)),
     }

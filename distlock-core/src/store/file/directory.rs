@@ -207,32 +207,41 @@ impl Directory {
     fn check_is_unused(&self) -> Result<(), StoreError> {
         for file in fs::read_dir(self.root.join(SHARDS)).into_iter().flatten().flatten() {
             let mut start = [0; MAGIC.len()];
-            let read = File::open(file.path()).and_then(|mut file| file.read_exact(&mut start));
-            if read.is_err() || start != MAGIC {
-                return Err(errors::foreign_file(&file.path()));
+            match File::open(file.path()).and_then(|mut file| file.read_exact(&mut start)) {
+                Ok(()) if start == MAGIC => {}
+                // Windows lets nobody read a shard that a faster process has locked.
+                Err(error) if platform::is_in_use(&error) => {}
+                Err(error) if platform::is_out_of_descriptors(&error) => {
+                    return Err(errors::io("open", &file.path(), error));
+                }
+                _ => return Err(errors::foreign_file(&file.path())),
             }
         }
         Ok(())
     }
 
     /// Creates a directory inside the lock directory, and returns whether it was missing.
-    ///
-    /// The directory only gets its name once it has its owner and permissions. Otherwise a process that is killed in
-    /// between would lock the other users out.
     fn create_subdirectory(&self, path: &Path) -> Result<bool, StoreError> {
         match fs::symlink_metadata(path) {
             Ok(metadata) if metadata.is_dir() => return Ok(false),
             Ok(_) => return Err(errors::foreign_file(path)),
             Err(_) => {}
         }
-        let staged = path.with_file_name(staged_name());
-        let created = fs::create_dir(&staged)
-            .and_then(|()| platform::copy_access(&fs::metadata(&self.root)?, &staged))
-            .and_then(|()| platform::rename_directory(&staged, path));
+        // On Windows, a new directory inherits its permissions, and a virus scanner could block the rename.
+        let created = if cfg!(windows) { fs::create_dir(path) } else { self.create_with_access(path) };
         let Err(error) = created else { return Ok(true) };
-        let _ = fs::remove_dir(&staged);
         // Another process may have been faster.
         if path.is_dir() { Ok(false) } else { Err(errors::io("create", path, error)) }
+    }
+
+    /// Creates a directory that only gets its name once it has its owner and permissions. Otherwise a process that is
+    /// killed in between would lock the other users out.
+    fn create_with_access(&self, path: &Path) -> io::Result<()> {
+        let staged = path.with_file_name(staged_name());
+        fs::create_dir(&staged)
+            .and_then(|()| platform::copy_access(&fs::metadata(&self.root)?, &staged))
+            .and_then(|()| platform::rename_directory(&staged, path))
+            .inspect_err(|_| drop(fs::remove_dir(&staged)))
     }
 
     /// Writes a file that no other process uses yet.
@@ -318,7 +327,7 @@ impl StagedName {
     }
 
     pub(super) fn replace(self, name: &Path) -> Result<(), StoreError> {
-        fs::rename(&self.0, name).map_err(|error| errors::io("replace", name, error))
+        fs::rename(&self.0, name).map_err(|error| errors::replaceable_io("replace", name, error))
     }
 }
 

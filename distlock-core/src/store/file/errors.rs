@@ -5,6 +5,8 @@ use std::{io, path::Path, time::Duration};
 use super::platform;
 use crate::types::error::{StoreError, StoreErrorKind};
 
+const IN_USE: &str = "; another program, such as a virus scanner, may have the file open";
+
 /// Converts an I/O error. `action` is a verb, such as `open`.
 pub(super) fn io(action: &str, path: &Path, error: io::Error) -> StoreError {
     use io::ErrorKind as Io;
@@ -30,8 +32,21 @@ pub(super) fn io(action: &str, path: &Path, error: io::Error) -> StoreError {
             "; put the lock directory on a local file system that supports file locks and hard links"
                 .to_owned(),
         ),
+        _ if platform::is_in_use(&error) => (StoreErrorKind::Unavailable, IN_USE.to_owned()),
         _ => (StoreErrorKind::Unavailable, String::new()),
     };
+    with_cause(kind, action, path, error, &advice)
+}
+
+/// Like [`io()`], for a file that gets replaced or deleted, such as a completion record.
+pub(super) fn replaceable_io(action: &str, path: &Path, error: io::Error) -> StoreError {
+    if platform::may_be_in_use(&error) {
+        return with_cause(StoreErrorKind::Unavailable, action, path, error, IN_USE);
+    }
+    io(action, path, error)
+}
+
+fn with_cause(kind: StoreErrorKind, action: &str, path: &Path, error: io::Error, advice: &str) -> StoreError {
     StoreError::new(kind, format!("failed to {action} `{}`: {error}{advice}", path.display()))
         .with_source(error)
 }
@@ -50,6 +65,14 @@ pub(super) fn is_not_found(error: &StoreError) -> bool {
 
 pub(super) fn is_damaged(error: &StoreError) -> bool {
     error.kind() == StoreErrorKind::Nonsense
+}
+
+pub(super) fn is_in_use(error: &StoreError) -> bool {
+    error.cause().is_some_and(platform::is_in_use)
+}
+
+pub(super) fn may_be_in_use(error: &StoreError) -> bool {
+    error.cause().is_some_and(platform::may_be_in_use)
 }
 
 pub(super) fn is_out_of_descriptors(error: &StoreError) -> bool {
@@ -165,9 +188,13 @@ pub(super) fn newer_format(path: &Path, version: u64) -> StoreError {
 }
 
 pub(super) fn locked(path: &Path, timeout: Duration) -> StoreError {
+    let cause = if cfg!(windows) {
+        "a suspended process, a virus scanner or a backup program; find that process with Resource Monitor"
+    } else {
+        "a process that was stopped or forked in the middle of an operation; find that process with `lsof`"
+    };
     let detail = format!(
-        "the file `{}` has been locked for {timeout:?}, probably by a process that was stopped or forked in the \
-         middle of an operation; find that process with `lsof`, and resume or kill it",
+        "the file `{}` has been locked for {timeout:?}, probably by {cause}, and resume or kill it",
         path.display()
     );
     StoreError::new(StoreErrorKind::TimedOut, detail).unsent()

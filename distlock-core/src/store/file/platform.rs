@@ -1,4 +1,4 @@
-//! What differs between operating systems: permissions, syncing a directory, and identifying the boot.
+//! What differs between operating systems: permissions, files in use, syncing a directory, and identifying the boot.
 
 use std::{
     fs, io,
@@ -51,10 +51,23 @@ fn uptime() -> Option<Duration> {
     None
 }
 
+/// Returns whether Windows denied an operation because of another handle's sharing mode or file lock.
+pub(super) fn is_in_use(error: &io::Error) -> bool {
+    const ERROR_SHARING_VIOLATION: i32 = 32;
+    const ERROR_LOCK_VIOLATION: i32 = 33;
+    cfg!(windows) && matches!(error.raw_os_error(), Some(ERROR_SHARING_VIOLATION | ERROR_LOCK_VIOLATION))
+}
+
+/// Like [`is_in_use`], for a file that gets replaced or deleted. Windows reports "access denied" for replacing an open
+/// file, and for opening a file that is being replaced or deleted.
+pub(super) fn may_be_in_use(error: &io::Error) -> bool {
+    is_in_use(error) || (cfg!(windows) && error.kind() == io::ErrorKind::PermissionDenied)
+}
+
 /// Renames a directory. Where the system can, this fails instead of replacing an empty directory, which another
 /// process may be about to use.
 pub(super) fn rename_directory(from: &Path, to: &Path) -> io::Result<()> {
-    #[cfg(any(target_os = "linux", target_os = "android"))]
+    #[cfg(any(target_os = "linux", target_os = "android", target_os = "macos"))]
     {
         use rustix::fs::{CWD, RenameFlags, renameat_with};
         // Some file systems do not support the flag.

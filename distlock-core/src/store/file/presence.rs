@@ -136,9 +136,12 @@ pub(super) fn has_ended(directory: &Directory, mark: Mark) -> bool {
     }
     let path = directory.alive().join(file_name(mark.id));
     let Some(file) = open_if_unlocked(&path) else { return false };
-    // A copy of the directory has unlocked files with the same names. And a store that was dropped has deleted its file
-    // just before closing it.
-    platform::inode(&file) == Some(mark.inode) && path.exists()
+    // A copy of the directory has unlocked files with the same names.
+    let is_original = platform::inode(&file) == Some(mark.inode);
+    // A store that was dropped has deleted its file just before closing it. Windows can list a deleted file until its
+    // last handle is closed, but does not open it.
+    drop(file);
+    is_original && File::open(path).is_ok()
 }
 
 /// The lock is shared, so that several processes can test one file at the same time.

@@ -12,7 +12,7 @@ use std::{
 
 use super::{
     clock,
-    directory::{self, Directory, StagedName, shard_of},
+    directory::{self, Directory, Staged, StagedName, shard_of},
     errors,
     format::{self, Invalid},
     owner::StoredOwner,
@@ -75,8 +75,13 @@ pub(super) fn check_room(directory: &Directory, shard: u8, requested: Instant) -
     if directory.had_room_at.lock().get(&shard).is_some_and(|&at| at > requested) {
         return Ok(());
     }
-    let (began, probe) = (Instant::now(), directory.prepare_records(shard)?.join(PROBE_NAME));
-    directory.stage(&PROBE)?.replace(&probe)?;
+    let (began, folder) = (Instant::now(), directory.prepare_records(shard)?);
+    let probe = folder.join(PROBE_NAME);
+    match directory.stage(&PROBE)?.replace(&probe) {
+        // A file with a unique name tells a probe in use from a missing permission.
+        Err(error) if errors::may_be_in_use(&error) => drop(Staged::new(&folder, &directory.root, &PROBE)?),
+        replaced => replaced?,
+    }
     let _ = fs::remove_file(probe);
     directory.had_room_at.lock().insert(shard, began);
     Ok(())
@@ -109,7 +114,7 @@ pub(super) fn forget(directory: &Directory, key: &Key, id: HolderId) -> Result<b
         return Ok(false);
     }
     let path = directory.record(key);
-    fs::remove_file(&path).map(|()| true).map_err(|error| errors::io("delete", &path, error))
+    fs::remove_file(&path).map(|()| true).map_err(|error| errors::replaceable_io("delete", &path, error))
 }
 
 /// Returns the records of a shard's keys that are in `namespace` and start with `prefix`, without their results.
@@ -162,6 +167,6 @@ pub(super) fn read(path: &Path) -> Result<Option<(String, DoneRecord<StoredOwner
         Ok(Err(Invalid::Damaged)) => Err(errors::damaged_record(path)),
         Ok(Err(Invalid::Newer(version))) => Err(errors::newer_format(path, version)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(errors::io("read", path, error)),
+        Err(error) => Err(errors::replaceable_io("read", path, error)),
     }
 }

@@ -53,15 +53,19 @@ pub(super) struct Shard {
 }
 
 impl Shard {
-    /// Locks and reads a shard. Returns `None` if another process has locked it.
+    /// Locks and reads a shard. Returns `None` if another process has locked it, or on Windows, keeps others from
+    /// opening it.
     pub(super) fn try_lock(
         directory: &Directory,
         number: u8,
         access: Access,
     ) -> Result<Option<(Self, Contents)>, StoreError> {
         let path = directory.shard(number);
-        let Some(file) = open(directory, &path, access)? else {
-            return Ok(Some((Self { path, file: None, header: None }, Contents::default())));
+        let file = match open(directory, &path, access) {
+            Ok(Some(file)) => file,
+            Ok(None) => return Ok(Some((Self { path, file: None, header: None }, Contents::default()))),
+            Err(error) if errors::is_in_use(&error) => return Ok(None),
+            Err(error) => return Err(error),
         };
         match if access == Access::Read { file.try_lock_shared() } else { file.try_lock() } {
             Ok(()) => {}
