@@ -409,6 +409,7 @@ Exit status:
 
 /// A duration argument. The original string is kept for error messages.
 #[derive(Debug, Clone)]
+#[cfg_attr(not(unix), expect(dead_code, reason = "only `distlock run` reads it, which needs Unix"))]
 pub(crate) struct DurationArg {
     pub(crate) duration: Duration,
     pub(crate) text: String,

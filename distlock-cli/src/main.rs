@@ -95,22 +95,21 @@ fn warn_about_key(key: &str) {
     }
 }
 
-/// Returns a future that completes on SIGINT or SIGTERM. On Unix, the handlers are installed by this call,
-/// not by the first poll.
+/// Returns a future that completes on SIGINT or SIGTERM. The handlers are installed by this call, not by the first poll.
+#[cfg(unix)]
 fn shutdown_signal() -> impl Future<Output = ()> {
-    #[cfg(unix)]
-    {
-        use tokio::signal::unix::{SignalKind, signal};
+    use tokio::signal::unix::{SignalKind, signal};
 
-        let kinds = [SignalKind::interrupt(), SignalKind::terminate()];
-        let mut streams: Vec<_> = kinds.into_iter().filter_map(|kind| signal(kind).ok()).collect();
-        async move {
-            let received = streams.iter_mut().map(|stream| Box::pin(stream.recv()));
-            futures_util::future::select_all(received).await;
-        }
+    let kinds = [SignalKind::interrupt(), SignalKind::terminate()];
+    let mut streams: Vec<_> = kinds.into_iter().filter_map(|kind| signal(kind).ok()).collect();
+    async move {
+        let received = streams.iter_mut().map(|stream| Box::pin(stream.recv()));
+        futures_util::future::select_all(received).await;
     }
-    #[cfg(not(unix))]
-    async {
-        let _ = tokio::signal::ctrl_c().await;
-    }
+}
+
+/// Completes on Ctrl-C.
+#[cfg(not(unix))]
+async fn shutdown_signal() {
+    let _ = tokio::signal::ctrl_c().await;
 }

@@ -16,6 +16,7 @@ pub(crate) fn print(text: &str) -> Result<(), Failure> {
 }
 
 /// Fails if this process was started with a closed standard output.
+#[cfg_attr(not(unix), expect(clippy::unnecessary_wraps, reason = "only Unix can tell"))]
 fn ensure_open() -> io::Result<()> {
     #[cfg(unix)]
     if crate::closed_streams::was_output_closed() {

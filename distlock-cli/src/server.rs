@@ -89,6 +89,7 @@ impl Servers {
     }
 
     /// Prints a warning if the URL is `memory://`.
+    #[cfg(unix)]
     pub(crate) fn warn_if_in_memory(&self) {
         let scheme = self.url.split("://").next().unwrap_or_default();
         if scheme.trim().eq_ignore_ascii_case("memory") {
