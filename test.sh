@@ -323,6 +323,8 @@ long_file() {
     DISTLOCK_SOAK_OLD_WORKER=$PWD/target/upgrade/c6f732a7/bin/file_worker \
         cargo test "${packages[@]}" --test locking file::soak::long_soak -- --ignored --show-output
 }
+long_windows() { tests/portable/wine.sh; }
+long_targets() { tests/portable/check-targets.sh; }
 long_idle() { cargo test "${packages[@]}" --test servers an_idle_connection -- --ignored; }
 long_schedules() {
     cargo run --release -p faults -- simulate --seeds 2000

@@ -34,23 +34,20 @@ jobs:
           unshare --map-root-user --mount true
       - run: bash .ci/run
 
-  # The other tests start Redis and PostgreSQL servers and send signals, by a crate that only Unix compiles.
+  # What needs no server and no Unix. On Linux, `.ci/run` builds and runs the same as part of the workspace's tests.
   others:
     strategy:
       fail-fast: false
       matrix:
-        os: [macos-latest, windows-latest]
+        os: [ubuntu-latest, macos-latest, windows-latest]
     runs-on: ${{ matrix.os }}
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v6
       - run: rustup update stable --no-self-update
-      - run: cargo test -p distlock-core -p distlock-macros --lib --all-features
-      - run: cargo test -p distlock-store-tests
-      - run: cargo build -p distlock --all-features
-      - run: cargo build -p distlock-cli
-      - run: cargo run -p quickstart
-        if: runner.os != 'Windows'
+      - run: cargo test --locked -p portable
+      - run: cargo run --locked -p quickstart
+      - run: cargo build --locked -p distlock -p distlock-cli --all-features
 
   # The parts of `./test.sh long` that check what users install. The others take too long for every change.
   release:

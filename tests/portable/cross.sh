@@ -14,7 +14,7 @@ use_target() {
         build_std "$target" "$mode" "$sysroot"
         touch "$sysroot/$target.complete"
     fi
-    # Unlike RUSTFLAGS, this is per target. The encoded form would allow spaces, but has no such variable.
+    # RUSTFLAGS would override this variable, and also apply to the next target.
     variable=CARGO_TARGET_$(echo "$target" | tr a-z- A-Z_)_RUSTFLAGS
     export "$variable=--sysroot=$sysroot"
     unset RUSTFLAGS
