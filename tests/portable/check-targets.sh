@@ -4,7 +4,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 source tests/portable/cross.sh
 
-[ $# -gt 0 ] || set -- aarch64-apple-darwin aarch64-unknown-linux-gnu x86_64-pc-windows-gnu
+[ $# -gt 0 ] || set -- aarch64-apple-darwin aarch64-unknown-linux-gnu x86_64-pc-windows-msvc
 
 # ring's build script needs the target's C compiler, and a type check does not need its output. Cargo skips a build
 # script if the configuration has an entry for the package's `links` name.

@@ -12,13 +12,20 @@ compiler=x86_64-w64-mingw32-gcc
 
 has_programs() { command -v wine >/dev/null && command -v "$compiler" >/dev/null; }
 
+# Asks for permission if there is a terminal. Without one, as in CI, nobody could answer.
+may_install() {
+    [ -t 0 ] || return 0
+    local answer
+    read -r -p "wine.sh: install Wine and MinGW-w64 (about 1 GB)? [y/N] " answer && [[ $answer = [yY]* ]]
+}
+
 install_programs() {
     local as_root=(env DEBIAN_FRONTEND=noninteractive)
     [ "$(id -u)" = 0 ] || as_root=(sudo "${as_root[@]}")
-    if command -v apt-get >/dev/null; then
+    if command -v apt-get >/dev/null && may_install; then
         "${as_root[@]}" apt-get update -q
         "${as_root[@]}" apt-get install -y -q --no-install-recommends wine wine64 gcc-mingw-w64-x86-64-win32
-    elif command -v dnf >/dev/null; then
+    elif command -v dnf >/dev/null && may_install; then
         "${as_root[@]}" dnf install -y wine-core mingw64-gcc mingw64-winpthreads-static
     fi
     has_programs || {
