@@ -22,6 +22,7 @@
 //! - [`troubleshooting`]: symptoms and error messages, with their causes
 //! - [`guarantees`]: what distlock guarantees, under which conditions, and what a crash does
 //! - [`waiting`]: the order of waiters, and what can delay them
+//! - [`platforms`]: what has run where, and what differs on macOS and Windows
 //!
 //! # More pages
 //! These files are in the repository:
@@ -95,6 +96,7 @@ page!(monitoring, "../docs/monitoring.md");
 page!(troubleshooting, "../docs/troubleshooting.md");
 page!(guarantees, "../docs/guarantees.md");
 page!(waiting, "../docs/waiting.md");
+page!(platforms, "../docs/platforms.md");
 page!(fencing, "../docs/fencing.md");
 
 // The hidden names below keep existing links working.
