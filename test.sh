@@ -323,6 +323,12 @@ long_file() {
     DISTLOCK_SOAK_OLD_WORKER=$PWD/target/upgrade/c6f732a7/bin/file_worker \
         cargo test "${packages[@]}" --test locking file::soak::long_soak -- --ignored --show-output
 }
+# What the workflow runs on each operating system. Unlike in `all`, no other package adds features to the dependencies.
+long_portable() {
+    cargo test --locked -p portable
+    cargo run --locked -p quickstart
+    cargo build --locked -p distlock -p distlock-cli --all-features
+}
 long_windows() { tests/portable/wine.sh; }
 long_targets() { tests/portable/check-targets.sh; }
 long_idle() { cargo test "${packages[@]}" --test servers an_idle_connection -- --ignored; }
@@ -387,7 +393,7 @@ long_msrv() {
     local features
     features=$(sed -nE '/^\[features\]$/,/^\[/ s|^([a-z-]+) = .*|distlock/\1|p' Cargo.toml | grep -vx distlock/sqlx | xargs)
     with_rust "$(rust_version_in Cargo.toml)" build --locked -p distlock -p distlock-cli -p distlock-store-tests --features "$features"
-    with_rust "$(rust_version_in examples/exactly_once/Cargo.toml)" build --locked -p distlock --features sqlx
+    with_rust "$(rust_version_in examples/exactly_once/Cargo.toml)" build --locked -p distlock --no-default-features --features sqlx
 }
 # The documentation as docs.rs builds it. Marking the features that an item needs is unstable, so a stable compiler
 # needs RUSTC_BOOTSTRAP. That variable makes Cargo rebuild dependencies, hence the separate directory.
@@ -429,7 +435,7 @@ long() {
     mkdir -p target/long
     for part in ${*:-$parts}; do
         case $part in
-            advisories | compiler | docsrs | install | msrv | package | semver) ;;
+            advisories | compiler | docsrs | install | msrv | package | portable | semver | targets | windows) ;;
             *) install_servers ;;
         esac
         # Bash ignores `set -e` to the left of `||`, so a part would only fail if its last command did.

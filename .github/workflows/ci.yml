@@ -1,4 +1,4 @@
-# On Linux, the jobs only call `.ci/run` and `./test.sh`, so you can run every check before you push.
+# Each check is also in `.ci/run` or `./test.sh long`, so you can run it before you push.
 name: ci
 
 on:
@@ -34,7 +34,7 @@ jobs:
           unshare --map-root-user --mount true
       - run: bash .ci/run
 
-  # What needs no server and no Unix. On Linux, `.ci/run` builds and runs the same as part of the workspace's tests.
+  # What needs no server and no Unix. `./test.sh long portable` has the same commands.
   others:
     strategy:
       fail-fast: false

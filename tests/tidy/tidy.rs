@@ -10,6 +10,7 @@ mod packages;
 mod pages;
 mod public_api;
 mod scripts;
+mod workflow;
 
 use std::{
     collections::BTreeMap,
