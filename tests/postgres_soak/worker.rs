@@ -214,7 +214,8 @@ impl Task<'_> {
             .await?;
         self.stall().await;
         client.query_typed("SELECT distlock.done($1)", &[(&guard.ticket(), Type::TEXT)]).await?;
-        self.stall().await;
+        // A job can only be repeated if its lease ends between the check and the commit, so every job stalls here.
+        sleep(Duration::from_millis(self.rng.u64(..100))).await;
         let commits = self.rng.u8(..10) > 0;
         client.batch_execute(if commits { "COMMIT" } else { "ROLLBACK" }).await?;
         Ok(commits)
