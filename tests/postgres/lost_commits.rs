@@ -130,8 +130,10 @@ impl Pair {
         let position: String =
             self.primary.lock().await.value("SELECT pg_current_wal_flush_lsn()::text").await;
         let mut standby = self.standby.lock().await;
-        let has_replayed = format!("SELECT pg_last_wal_replay_lsn() >= '{position}'");
-        eventually(SOON, || standby.value::<bool>(&has_replayed)).await;
+        // The position can be in the middle of a record, which cannot be replayed yet. A promotion replays all that the
+        // standby has received.
+        let has_received = format!("SELECT coalesce(pg_last_wal_receive_lsn() >= '{position}', false)");
+        eventually(SOON, || standby.value::<bool>(&has_received)).await;
         standby.stop();
     }
 
