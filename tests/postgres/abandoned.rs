@@ -205,9 +205,13 @@ async fn a_shutdown_cancels_the_request_of_a_call_that_was_dropped() {
 
 #[tokio::test]
 async fn attempts_to_connect_back_off() {
-    let db = Database::start().await;
-    db.execute("CREATE ROLE limited LOGIN PASSWORD 'secret' CONNECTION LIMIT 0").await;
-    let url = format!("postgres://limited:secret@127.0.0.1:{}/postgres", db.server.port());
+    // Without a password, because hashing one takes long enough on a busy machine to hide a missing delay.
+    let server = PostgresServer::start_with(
+        &[],
+        &[("pg_hba.conf", "local all all trust\nhost all all 127.0.0.1/32 trust")],
+    );
+    server.execute("CREATE ROLE limited LOGIN CONNECTION LIMIT 0").await;
+    let url = format!("postgres://limited@127.0.0.1:{}/postgres", server.port());
     let locks = builder(&url).build().unwrap();
     let start = Instant::now();
     let call = async || {
@@ -217,7 +221,7 @@ async fn attempts_to_connect_back_off() {
     };
     tokio::join!(call(), call());
     // The delay doubles six times, and is at least half a second from then on.
-    let attempts = db.server.log().matches("too many connections").count();
+    let attempts = server.log().matches("too many connections").count();
     assert!(
         (2..=8 + 2 * start.elapsed().as_secs() + 2).contains(&attempts.try_into().unwrap()),
         "{attempts}"
