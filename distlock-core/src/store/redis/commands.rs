@@ -215,7 +215,7 @@ impl KeyOp {
             }
             known_commands.record_deletes(false, false);
         }
-        owned(self.script(Script::Delete, &[self.lock()], OwnerArg(owner)).await)
+        owned(self.script(Script::Release, &[self.lock()], OwnerArg(owner)).await)
     }
 
     /// Ends the lease, but keeps the key or the permit locked for `rest`.
@@ -245,7 +245,7 @@ impl KeyOp {
             return Ok(was_owner);
         }
         let args = (OwnerArg(owner), keep.map(|keep| (OwnerArg(owner.placeholder()), millis(keep))));
-        let reply = self.script(Script::Release, &[self.lock()], args).await;
+        let reply = self.script(Script::ReleaseOrKeep, &[self.lock()], args).await;
         // The waiters of a semaphore mark only one of its permits, so an unmarked permit may have waiters
         // too.
         let may_have_waiters = matches!(reply, Ok(OWNED_WITH_WAITERS)) || self.key.permits() > 1;

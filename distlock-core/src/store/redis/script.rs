@@ -16,8 +16,8 @@ use crate::types::token::OwnerToken;
 #[derive(Clone, Copy)]
 pub(super) enum Script {
     Queue,
-    Delete,
     Release,
+    ReleaseOrKeep,
     Renew,
     AcquireFenced,
     RaiseFence,
@@ -43,8 +43,8 @@ static SCRIPTS: LazyLock<[(String, String); Script::COUNT]> = LazyLock::new(|| {
         [entry, next_fence, "local function queue(KEYS, ARGV)\n", pass_on, queue, "end\n"].concat();
     let sources: [&[&str]; _] = [
         &[pass_on, entry, next_fence, queue],
-        &[include_str!("lua/delete.lua")],
-        &[owner, include_str!("lua/release.lua"), not_owner],
+        &[include_str!("lua/release.lua")],
+        &[owner, include_str!("lua/release_or_keep.lua"), not_owner],
         &[owner, include_str!("lua/renew.lua"), not_owner],
         &[next_fence, include_str!("lua/acquire_fenced.lua")],
         &[owner, include_str!("lua/raise_fence.lua")],

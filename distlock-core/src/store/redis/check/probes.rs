@@ -218,7 +218,7 @@ impl Probe {
             ],
             Self::Wait => &["WAIT", "0", "0"],
             // Releases a lock that nobody holds.
-            Self::Release => &["EVAL", Script::Release.code(), "1", name, "no owner"],
+            Self::Release => &["EVAL", Script::ReleaseOrKeep.code(), "1", name, "no owner"],
         };
         Cmd::new().arg(words).take()
     }

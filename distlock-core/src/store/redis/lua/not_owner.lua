@@ -1,5 +1,5 @@
--- Suffix for renew.lua, release.lua and complete.lua, reached if the owner does not hold the lock. Returns 0, or a replica's
--- READONLY error.
+-- Suffix for renew.lua, release_or_keep.lua and complete.lua, reached if the owner does not hold the lock. Returns 0, or a
+-- replica's READONLY error.
 --
 -- A replica that has not received the lock yet must not reply "not the owner". Replicas reject every write, even one that changes
 -- nothing, so this ZREM detects a replica.

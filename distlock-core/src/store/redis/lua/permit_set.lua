@@ -24,7 +24,7 @@
 --          request  The arguments of queue.lua follow.
 --          release  The same, but a release carries no request.
 --          leave    Like `release`, but grants the permit to nobody.
---          renew    The owner and the TTL in ms follow. For `at_least`, a placeholder comes last, as in release.lua.
+--          renew    The owner and the TTL in ms follow. For `at_least`, a placeholder comes last, as in release_or_keep.lua.
 --   2    The number of the permit. Only a renewal and a force unlock read it.
 --   3..  The action's arguments.
 --

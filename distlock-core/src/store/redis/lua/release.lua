@@ -1,22 +1,10 @@
--- Ends the owner's lease without reading the queue. owner.lua is prepended to this file, and not_owner.lua is appended.
+-- The usual release: an atomic compare-and-delete. A server that has DELIFEQ or DELEX gets that command instead.
 --
--- For `at_least`, the client passes a placeholder owner, which keeps the lock for `keep_ms`. The real owner cannot keep it,
--- because a delayed renewal or acquire of that owner would extend the lease.
---
--- Returns 1, or 2 if the lock is kept and was marked as having waiters.
-local placeholder, keep_ms = ARGV[2], ARGV[3]
-
-if is_owner then
-  -- Deleting first also lets SET succeed when the server is out of memory.
-  redis.call('DEL', KEYS[LOCK])
-  if placeholder then
-    redis.call('SET', KEYS[LOCK], placeholder, 'PX', keep_ms)
-    if value ~= owner then
-      return 2
-    end
-  end
-  return 1
-elseif value == placeholder then
-  -- This release was sent twice.
-  return 1
+-- KEYS: the lock.
+-- ARGV: the owner.
+-- Returns 1, or 0 if nothing was deleted: the owner does not hold the lock, or the lock is marked as having waiters.
+-- queue.lua then hands the lock to the first waiter.
+if redis.call('GET', KEYS[1]) == ARGV[1] then
+  return redis.call('DEL', KEYS[1])
 end
+return 0
