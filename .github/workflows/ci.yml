@@ -6,8 +6,12 @@ on:
     branches: [main]
   pull_request:
   schedule:
-    # Advisories come without a commit of ours.
+    # The weekly run finds new advisories, and mutation patches that no longer apply.
     - cron: "17 5 * * 1"
+
+env:
+  # Lints deny all warnings, and each Rust release adds some. With `stable`, a run could fail without any change of ours.
+  LINT_TOOLCHAIN: "1.95"
 
 permissions:
   contents: read
@@ -23,10 +27,12 @@ jobs:
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v6
-      - run: rustup update stable --no-self-update
-      - run: rustup component add rustfmt clippy
+      - name: Install the pinned Rust
+        run: |
+          rustup toolchain install "$LINT_TOOLCHAIN" --profile minimal --component rustfmt,clippy --no-self-update
+          rustup default "$LINT_TOOLCHAIN"
       # `./test.sh` installs cargo-deny with it.
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       # The file store's tests mount file systems in a user namespace, which Ubuntu 24.04 restricts through AppArmor.
       - name: Allow unprivileged user namespaces
         run: |
@@ -64,6 +70,21 @@ jobs:
         with:
           # `semver` needs the tag of the last release.
           fetch-depth: 0
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       - run: rustup update stable --no-self-update
+      - name: Install the pinned Rust, because rustdoc denies warnings
+        if: matrix.part == 'docsrs'
+        run: |
+          rustup toolchain install "$LINT_TOOLCHAIN" --profile minimal --no-self-update
+          rustup default "$LINT_TOOLCHAIN"
       - run: ./test.sh long ${{ matrix.part }}
+
+  # Almost any change to the core moves some mutation patch, so a stale patch does not block a pull request.
+  patches:
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-latest
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v6
+      - run: rustup update stable --no-self-update
+      - run: ./test.sh long patches
