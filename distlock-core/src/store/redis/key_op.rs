@@ -83,8 +83,8 @@ pub(super) enum SendMode {
     Replicated,
 }
 
-/// The context of one operation on one key. The operations are implemented in `commands`, `queue` and
-/// `holders`.
+/// The context of one operation on one key. This module only sends commands. Each operation is implemented in
+/// the module of its topic, in a separate `impl KeyOp` block. The plain acquire and release are in `commands`.
 #[derive(Clone)]
 pub(super) struct KeyOp {
     pub(super) store: Arc<Inner>,
