@@ -356,6 +356,7 @@ async fn without_a_right_of_wait_queues_waiters_take_turns_by_polling() {
     join_all(a_server_for_each_right().into_iter().map(without)).await;
 }
 
+/// Without `+publish`, a release cannot notify the waiter, which learns of its lease up to 1.2 s late.
 #[tokio::test]
 async fn a_right_of_wait_queues_that_is_taken_away_costs_nobody_the_lock() {
     let without = async |(missing, server): (String, RedisServer)| {

@@ -201,6 +201,9 @@ async fn renewals_do_not_wait_for_each_others_answers() {
 }
 
 /// People do block: a document, an archive, a synchronous client.
+///
+/// Renewals do not depend on the function being polled. So a function that is no longer polled also keeps its
+/// key, unless it has `max_hold`.
 #[tokio::test]
 async fn a_task_that_blocks_the_runtime_loses_no_lock() {
     let server = RedisServer::start();

@@ -246,6 +246,7 @@ async fn a_call_that_loses_a_key_during_its_last_round_trip_begins_again() {
     assert!(guard.is_held());
 }
 
+/// The call starts over until its `wait` or the retry window of a late grant has elapsed.
 #[tokio::test(start_paused = true)]
 async fn a_call_that_keeps_losing_a_key_fails_and_never_runs_its_body() {
     for (wait, attempts) in [(Duration::ZERO, 1), (SECOND * 20, 2), (Duration::MAX, 3)] {

@@ -25,6 +25,8 @@ const STEP_THE_CLOCK: &str = "for _, key in ipairs(redis.call('KEYS', 'lock:k*')
      for _, entry in ipairs(kind == 'zset' and redis.call('ZRANGE', key, 0, -1) or {}) do \
      redis.call('ZINCRBY', key, ARGV[1], entry) end end";
 
+/// A step of more than 3.6 s makes the waiters look dead. The server skips them once, and they repeat their
+/// requests within 1.2 s.
 #[tokio::test]
 async fn waiters_come_back_after_a_step_of_the_server_s_clock() {
     let server = RedisServer::start();
@@ -37,6 +39,7 @@ async fn waiters_come_back_after_a_step_of_the_server_s_clock() {
     assert_eq!(server.keys().await, [""; 0]);
 }
 
+/// The order is only restored once each waiter has repeated its request.
 #[tokio::test]
 async fn a_waiter_keeps_its_place_when_the_server_s_clock_is_set_back() {
     let server = RedisServer::start();
@@ -59,6 +62,8 @@ async fn a_waiter_keeps_its_place_when_the_server_s_clock_is_set_back() {
     in_time(SOON, waiter).await.unwrap().unwrap();
 }
 
+/// The server sees no subscriber, so each release skips the waiters. They acquire the key with their own
+/// requests.
 #[tokio::test]
 async fn waiters_get_the_key_behind_a_proxy_that_subscribes_on_another_node() {
     let server = RedisServer::start();

@@ -2,46 +2,24 @@
 
 use std::{fs, path::Path};
 
-/// Returns the guarantees: the first column of each table that ends in a column `shown by`.
+/// Returns the guarantees: the list items that start in bold, each with its nested list of tests.
 #[must_use]
 pub fn all(text: &str) -> Vec<&str> {
-    rows(text).into_iter().map(|row| row[0]).filter(|cell| !cell.is_empty()).collect()
+    let items = text.split("\n- **").skip(1);
+    items.map(|item| item.split_once("\n\n").map_or(item, |(item, _)| item)).collect()
 }
 
 /// Returns the name of the patch that a guarantee links to.
 #[must_use]
 pub fn patch_of(guarantee: &str) -> Option<&str> {
-    guarantee.split_once("([patch](mutations/patches/")?.1.strip_suffix(".patch))")
+    Some(guarantee.split_once("([patch](mutations/patches/")?.1.split_once(".patch))")?.0)
 }
 
-/// Returns the names of tests: all code in the columns `shown by`.
+/// Returns the names of a guarantee's tests: the items of its nested list.
 #[must_use]
-pub fn tests(text: &str) -> Vec<String> {
-    let column = |row: Vec<&str>| row.last().map(|cell| code(cell)).unwrap_or_default();
-    rows(text).into_iter().flat_map(column).collect()
-}
-
-/// The cells of the rows of all tables whose last column is `shown by`.
-fn rows(text: &str) -> Vec<Vec<&str>> {
-    let (mut found, mut in_table) = (Vec::new(), false);
-    for line in text.lines() {
-        let Some(inner) = line.strip_prefix('|').and_then(|line| line.trim_end().strip_suffix('|')) else {
-            in_table = false;
-            continue;
-        };
-        let cells: Vec<_> = inner.split('|').map(str::trim).collect();
-        if cells.last() == Some(&"shown by") {
-            in_table = true;
-        } else if in_table && !cells.iter().all(|cell| cell.starts_with("---")) {
-            found.push(cells);
-        }
-    }
-    found
-}
-
-/// The code between backticks.
-fn code(cell: &str) -> Vec<String> {
-    cell.split('`').skip(1).step_by(2).map(str::to_owned).collect()
+pub fn tests_of(guarantee: &str) -> Vec<&str> {
+    let items = guarantee.lines().filter_map(|line| line.strip_prefix("  - "));
+    items.map(|item| item.trim_matches('`')).collect()
 }
 
 /// Whether a test, a file of tests or a whole test binary of this name exists: `lease`, `lease::loss` or
@@ -97,24 +75,6 @@ fn defines(path: &Path, function: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    const TEXT: &str = "\
-| other | table |
-| --- | --- |
-| a | `b` |
-
-| promise | fault | shown by |
-| --- | --- | --- |
-| It holds | any | `lease::loss`, `lease` |
-| | another | `core x::y` |
-| It lasts | none | - |
-";
-
-    #[test]
-    fn promises_and_tests_are_those_of_the_tables_with_tests() {
-        assert_eq!(all(TEXT), ["It holds", "It lasts"]);
-        assert_eq!(tests(TEXT), ["lease::loss", "lease", "core x::y"]);
-    }
 
     #[test]
     fn a_name_without_a_test_does_not_exist() {

@@ -1,6 +1,7 @@
 //! The patches, and tests/promises.md, fit the sources as they are.
 //!
 //! Almost any change to the core moves some patch, so only `./test.sh long patches` checks that they apply.
+//! The GitHub workflow runs it once a week.
 
 use std::{collections::BTreeSet, fs};
 
@@ -61,8 +62,40 @@ fn every_patch_that_the_simulation_has_to_notice_applies() {
 }
 
 #[test]
-fn every_test_that_the_promises_name_exists() {
-    let (root, names) = (root(), promises::tests(&page()));
-    assert!(names.len() > 40, "{} names", names.len());
-    none(&names.into_iter().filter(|name| !promises::exists(&root, name)).collect::<Vec<_>>());
+fn every_guarantee_names_tests_that_exist() {
+    let (root, page) = (root(), page());
+    let guarantees = promises::all(&page);
+    assert!(guarantees.len() > 40, "{} guarantees", guarantees.len());
+    let mut faults = Vec::new();
+    for guarantee in guarantees {
+        let names = promises::tests_of(guarantee);
+        assert!(!names.is_empty(), "no test: {guarantee}");
+        let missing = names.into_iter().filter(|name| !promises::exists(&root, name));
+        faults.extend(missing.map(|name| format!("tests/promises.md: no test `{name}`")));
+    }
+    none(&faults);
+}
+
+#[test]
+fn a_guarantee_is_not_credited_with_the_patch_or_tests_of_the_next() {
+    const INDEX: &str = "\
+# Index
+
+- **`once` holds.** ([patch](mutations/patches/first.patch))
+  - `lease::loss`
+  - `core x::y`
+- **It lasts.**
+  ([patch](mutations/patches/second.patch))
+- **It has no patch.**
+  - `lease`
+
+- Another list
+  - `other`
+";
+    let found: Vec<_> = promises::all(INDEX)
+        .into_iter()
+        .map(|item| (promises::patch_of(item), promises::tests_of(item)))
+        .collect();
+    let first = (Some("first"), vec!["lease::loss", "core x::y"]);
+    assert_eq!(found, [first, (Some("second"), vec![]), (None, vec!["lease"])]);
 }
