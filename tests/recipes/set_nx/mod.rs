@@ -24,9 +24,11 @@ enum Style {
     PlainDel,
     /// Like `PlainDel`, but without an expiry.
     NoExpiry,
+    /// Like `Token`, but the token is inside a JSON object.
+    Json,
 }
 
-const STYLES: [Style; 3] = [Style::Token, Style::PlainDel, Style::NoExpiry];
+const STYLES: [Style; 4] = [Style::Token, Style::PlainDel, Style::NoExpiry, Style::Json];
 
 /// The lock of an old instance.
 struct OldLock {
@@ -41,7 +43,12 @@ impl OldLock {
         let config =
             redis::AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
         let connection = client.get_multiplexed_async_connection_with_config(&config).await.unwrap();
-        let value = if let Style::Token = style { uuid::Uuid::new_v4().to_string() } else { "1".to_owned() };
+        let token = uuid::Uuid::new_v4().to_string();
+        let value = match style {
+            Style::Token => token,
+            Style::PlainDel | Style::NoExpiry => "1".to_owned(),
+            Style::Json => serde_json::json!({ "token": token }).to_string(),
+        };
         Self { connection, style, value }
     }
 
@@ -54,11 +61,22 @@ impl OldLock {
         set.query_async::<Option<String>>(&mut self.connection).await.unwrap().is_some()
     }
 
+    /// Like `try_acquire`, but parses the value of a held key, as code that looks for a stale holder does.
+    async fn try_acquire_or_parse(&mut self) -> serde_json::Result<bool> {
+        if self.try_acquire().await {
+            return Ok(true);
+        }
+        let value: String = redis::cmd("GET").arg(KEY).query_async(&mut self.connection).await.unwrap();
+        serde_json::from_str::<serde_json::Value>(&value).map(|_| false)
+    }
+
     async fn release(&mut self) {
         const RELEASE: &str =
             "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0";
         let release = match self.style {
-            Style::Token => redis::cmd("EVAL").arg(RELEASE).arg(1).arg(KEY).arg(&self.value).take(),
+            Style::Token | Style::Json => {
+                redis::cmd("EVAL").arg(RELEASE).arg(1).arg(KEY).arg(&self.value).take()
+            }
             Style::PlainDel | Style::NoExpiry => redis::cmd("DEL").arg(KEY).take(),
         };
         release.exec_async(&mut self.connection).await.unwrap();
@@ -101,6 +119,53 @@ async fn the_old_lock_and_the_new_lock_exclude_each_other() {
 }
 
 #[tokio::test]
+async fn old_code_that_parses_the_value_only_fails_while_a_new_instance_holds_the_key() {
+    let (server, locks) = start().await;
+    let mut holder = OldLock::new(&server, Style::Json).await;
+    let mut old = OldLock::new(&server, Style::Json).await;
+
+    // The page's first test passes, and a new waiter leaves the old value readable.
+    assert!(holder.try_acquire_or_parse().await.unwrap());
+    assert!(!ran(with_manager(locks.clone(), capture(SHOP, 1, async {})).await));
+    assert!(!ran(locks.lock(KEY).wait(10 * TICK).acquire().await));
+    assert!(!old.try_acquire_or_parse().await.unwrap());
+    holder.release().await;
+
+    // Only the second test finds the problem. Ignoring the unknown value fixes it.
+    let charge = async {
+        assert!(old.try_acquire_or_parse().await.unwrap_err().is_syntax());
+        assert!(!old.try_acquire().await);
+    };
+    with_manager(locks, capture(SHOP, 1, charge)).await.unwrap();
+    assert!(old.try_acquire_or_parse().await.unwrap());
+}
+
+#[tokio::test]
+async fn fresh_redlock_nodes_without_a_restart_delay_exclude_an_old_lock_on_a_majority() {
+    let nodes = [(); 3].map(|()| RedisServer::start());
+    let hosts = nodes.each_ref().map(|node| format!("127.0.0.1:{}", node.port()));
+    let url = format!("redlock://{}", hosts.join(","));
+    let mut old = join_all(nodes.iter().map(|node| OldLock::new(node, Style::Token))).await;
+
+    // An hour instead of the default minute, which a slow machine could outlast.
+    let delayed = connect(&format!("{url}?restart_delay=1h")).await.unwrap();
+    let error = delayed.lock(KEY).acquire().await.unwrap_err();
+    assert!(matches!(error, LockError::Store { .. }), "{error}");
+    assert!(error.to_string().contains("restart_delay"), "{error}");
+
+    let locks = connect(&format!("{url}?restart_delay=0")).await.unwrap();
+    for node in &mut old[..2] {
+        assert!(node.try_acquire().await);
+    }
+    assert!(!ran(locks.lock(KEY).acquire().await));
+    join_all(old.iter_mut().map(OldLock::release)).await;
+
+    let _guard = locks.lock(KEY).ttl(2 * MINUTE).wait(MINUTE).acquire().await.unwrap();
+    let granted = join_all(old.iter_mut().map(OldLock::try_acquire)).await;
+    assert!(granted.into_iter().filter(|&granted| granted).count() < 2);
+}
+
+#[tokio::test]
 async fn old_and_new_instances_take_turns_and_lose_no_update() {
     const TURNS: u32 = 8;
     let server = RedisServer::start();
@@ -136,7 +201,7 @@ async fn old_and_new_instances_take_turns_and_lose_no_update() {
         }
     });
     in_time(MINUTE, join3(join_all(old), without_wait, join_all(with_wait))).await;
-    assert_eq!(counter.get(), 6 * TURNS);
+    assert_eq!(counter.get(), 7 * TURNS);
 }
 
 #[tokio::test]
