@@ -70,16 +70,16 @@ async fn main() -> Result<(), Box<dyn Error>> {
     // Cancel a handler when its client disconnects, which releases its lock. By default, the handler would
     // run to completion.
     .h1_allow_half_closed(false)
-    // After SIGTERM or Ctrl-C, give in-flight requests 20 s to finish.
-    .shutdown_timeout(20)
+    // After SIGTERM, give in-flight requests 15 s to finish. With the default of 30 s, Kubernetes could kill
+    // the process before `drain`.
+    .shutdown_timeout(15)
     .bind(("127.0.0.1", port))?;
     for address in server.addrs() {
         println!("listening on http://{address}");
         println!("try: curl -i -X POST http://{address}/orders/42/fulfil");
     }
     server.run().await?;
-    // Wait for any other locked work. After 20 s, `drain` cancels the remaining functions and releases their
-    // locks.
-    locks.drain(Duration::from_secs(20)).await;
+    // Give locked functions 10 s more, then cancel the rest and release their locks.
+    locks.drain(Duration::from_secs(10)).await;
     Ok(())
 }

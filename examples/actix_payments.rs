@@ -104,12 +104,14 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let shop = Data::new(Shop { locks: locks.clone(), runtime: Handle::current(), work });
     let server =
         HttpServer::new(move || App::new().app_data(shop.clone()).route("/payments", post().to(pay)))
+            // The default of 30 s would use up Kubernetes' grace period, and leave no time for `drain`.
+            .shutdown_timeout(15)
             .bind(("127.0.0.1", port))?;
     for address in server.addrs() {
         println!("listening on http://{address}");
     }
     server.run().await?;
     // Wait for charges that are still running after their clients have disconnected.
-    locks.drain(Duration::from_secs(20)).await;
+    locks.drain(Duration::from_secs(10)).await;
     Ok(())
 }

@@ -71,10 +71,19 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let address = listener.local_addr()?;
     println!("listening on http://{address}");
     println!("try: curl -i -X POST http://{address}/orders/42/fulfil");
-    // Finish in-flight requests first, and then wait for any other locked work. After 20 s, `drain` cancels
-    // the remaining functions and releases their locks.
-    axum::serve(listener, router).with_graceful_shutdown(termination()).await?;
-    locks.drain(Duration::from_secs(20)).await;
+
+    let server = axum::serve(listener, router).with_graceful_shutdown(termination());
+    let deadline = async {
+        termination().await;
+        tokio::time::sleep(Duration::from_secs(15)).await;
+    };
+    // Limit the wait for open requests, because a stream or a stalled client may never finish.
+    tokio::select! {
+        result = server => result?,
+        () = deadline => eprintln!("shutting down with requests still open"),
+    }
+    // Give locked functions 10 s more, then cancel the rest and release their locks.
+    locks.drain(Duration::from_secs(10)).await;
     Ok(())
 }
 

@@ -86,8 +86,22 @@ async fn serve(app: App) -> Result<(), Box<dyn std::error::Error>> {
     let listener = TcpListener::bind(("127.0.0.1", port)).await?;
     println!("serving http://{}/catalog", listener.local_addr()?);
     let router = Router::new().route("/catalog", get(read_catalog).put(put_catalog)).with_state(app);
-    let ctrl_c = async { tokio::signal::ctrl_c().await.expect("a Ctrl-C handler") };
-    Ok(axum::serve(listener, router).with_graceful_shutdown(ctrl_c).await?)
+
+    let server = axum::serve(listener, router).with_graceful_shutdown(ctrl_c());
+    let deadline = async {
+        ctrl_c().await;
+        sleep(Duration::from_secs(15)).await;
+    };
+    // Limit the wait for open requests, because a stream or a stalled client may never finish.
+    tokio::select! {
+        result = server => result?,
+        () = deadline => eprintln!("shutting down with requests still open"),
+    }
+    Ok(())
+}
+
+async fn ctrl_c() {
+    tokio::signal::ctrl_c().await.expect("a Ctrl-C handler");
 }
 
 #[tokio::main]

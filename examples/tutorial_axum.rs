@@ -32,8 +32,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let router = Router::new().route("/reports/{id}", post(build_report));
     let listener = TcpListener::bind(("127.0.0.1", port)).await?;
     println!("listening on {}", listener.local_addr()?);
-    let ctrl_c = async { tokio::signal::ctrl_c().await.expect("a Ctrl-C handler") };
-    axum::serve(listener, router).with_graceful_shutdown(ctrl_c).await?;
+    tokio::select! {
+        result = axum::serve(listener, router) => result?,
+        result = tokio::signal::ctrl_c() => result?,
+    }
 
     distlock::shutdown().await;
     Ok(())

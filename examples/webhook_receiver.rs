@@ -99,12 +99,22 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .route("/webhooks", post(receive))
         .route_layer(middleware::map_request_with_state(Arc::clone(&app), authenticate))
         .with_state(app);
-    let stop = stop_signal()?;
+    let (stop, stopping) = (stop_signal()?, stop_signal()?);
     let listener = tokio::net::TcpListener::bind(("127.0.0.1", port)).await?;
     println!("listening on http://{}", listener.local_addr()?);
-    axum::serve(listener, router).with_graceful_shutdown(stop).await?;
+
+    let server = axum::serve(listener, router).with_graceful_shutdown(stop);
+    let deadline = async {
+        stopping.await;
+        tokio::time::sleep(Duration::from_secs(15)).await;
+    };
+    // Limit the wait for open requests, because a stream or a stalled client may never finish.
+    tokio::select! {
+        result = server => result?,
+        () = deadline => eprintln!("shutting down with requests still open"),
+    }
     // The server does not know of work whose sender has disconnected, so wait for that work here.
-    distlock::drain(Duration::from_secs(20)).await;
+    distlock::drain(Duration::from_secs(10)).await;
     Ok(())
 }
 

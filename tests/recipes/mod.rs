@@ -1,6 +1,6 @@
 //! The examples behind `docs/locks.md`, `docs/jobs.md` and `docs/idempotency.md`, run as several processes that
-//! share a Redis server, and the pages' own code: the payment recipe on PostgreSQL, the short recipes, and
-//! the migration from a hand-written `SET NX` lock.
+//! share a Redis server, and the pages' own code: the payment recipe on PostgreSQL, the short recipes,
+//! graceful shutdown, and the migration from a hand-written `SET NX` lock.
 
 mod catalog;
 mod instance;
@@ -10,4 +10,6 @@ mod nightly_job;
 mod payments;
 mod set_nx;
 mod short;
+#[cfg(unix)]
+mod shutdown;
 mod single_flight;

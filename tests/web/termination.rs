@@ -1,6 +1,7 @@
 //! A web service that is asked to end, as Kubernetes does it, finishes its requests and leaves no key.
 
 use std::{
+    future::ready,
     process::Command,
     sync::{
         Arc,
@@ -9,8 +10,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use test_support::{RedisServer, eventually};
-use tokio::{task::JoinSet, time::sleep};
+use futures_util::future::join_all;
+use test_support::{RedisServer, eventually, example, in_time};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+    task::JoinSet,
+    time::sleep,
+};
 
 use super::examples::Api;
 
@@ -57,7 +64,7 @@ async fn ends_without_cutting_a_request(name: &str) {
     let mut status = None;
     eventually(Duration::from_secs(10), || {
         status = api.process.try_wait().unwrap();
-        std::future::ready(status.is_some())
+        ready(status.is_some())
     })
     .await;
     over.store(true, Ordering::Relaxed);
@@ -80,4 +87,42 @@ async fn axum_orders_ends_without_cutting_a_request() {
 #[tokio::test]
 async fn actix_orders_ends_without_cutting_a_request() {
     ends_without_cutting_a_request("actix_orders").await;
+}
+
+/// Kubernetes kills a process this long after SIGTERM, by default.
+const GRACE_PERIOD: Duration = Duration::from_secs(30);
+
+async fn exits_while_a_client_stalls(name: &str, path: &str) {
+    let server = RedisServer::start();
+    let mut command = example(name);
+    command.env("WEBHOOK_TOKEN", "secret");
+    let mut api = Api::spawn(command, &server);
+    let mut client = TcpStream::connect(api.address.trim_start_matches("http://")).await.unwrap();
+    let head = format!(
+        "POST {path} HTTP/1.1\r\nhost: shop\r\nauthorization: Bearer token-7\r\nidempotency-key: a\r\n\
+         x-webhook-token: secret\r\ncontent-type: application/json\r\ncontent-length: 100\r\n\
+         expect: 100-continue\r\n\r\n"
+    );
+    client.write_all(head.as_bytes()).await.unwrap();
+    // The service now waits for a request body that never arrives.
+    let mut response = [0; 12];
+    in_time(GRACE_PERIOD, client.read_exact(&mut response)).await.unwrap();
+    assert_eq!(&response, b"HTTP/1.1 100", "{name}");
+
+    assert!(Command::new("kill").args(["-TERM", &api.process.id().to_string()]).status().unwrap().success());
+    eventually(GRACE_PERIOD, || ready(api.process.try_wait().unwrap().is_some())).await;
+    assert!(api.process.wait().unwrap().success(), "{name}");
+}
+
+/// The examples run concurrently, because each waits for its whole shutdown timeout.
+#[tokio::test]
+async fn the_examples_exit_while_a_client_stalls() {
+    let examples = [
+        ("axum_orders", "/refunds"),
+        ("actix_orders", "/refunds"),
+        ("idempotent_payments", "/payments"),
+        ("actix_payments", "/payments"),
+        ("webhook_receiver", "/webhooks"),
+    ];
+    join_all(examples.map(|(name, path)| exits_while_a_client_stalls(name, path))).await;
 }

@@ -59,9 +59,19 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .with_state(App { locks: locks.clone(), work });
     let listener = tokio::net::TcpListener::bind(("127.0.0.1", port)).await?;
     println!("listening on http://{}", listener.local_addr()?);
-    axum::serve(listener, router).with_graceful_shutdown(termination()).await?;
+
+    let server = axum::serve(listener, router).with_graceful_shutdown(termination());
+    let deadline = async {
+        termination().await;
+        tokio::time::sleep(Duration::from_secs(15)).await;
+    };
+    // Limit the wait for open requests, because a stream or a stalled client may never finish.
+    tokio::select! {
+        result = server => result?,
+        () = deadline => eprintln!("shutting down with requests still open"),
+    }
     // Lets locked work finish and releases the locks. `distlock::drain` would only drain the default manager.
-    locks.drain(Duration::from_secs(20)).await;
+    locks.drain(Duration::from_secs(10)).await;
     Ok(())
 }
 

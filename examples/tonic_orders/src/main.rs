@@ -58,12 +58,21 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let shop = Shop { locks: locks.clone(), work };
     let incoming = TcpIncoming::bind(([127, 0, 0, 1], port).into())?;
     println!("listening on http://{}", incoming.local_addr()?);
-    Server::builder()
+
+    let server = Server::builder()
         .add_service(OrdersServer::new(shop))
-        .serve_with_incoming_shutdown(incoming, termination())
-        .await?;
+        .serve_with_incoming_shutdown(incoming, termination());
+    let deadline = async {
+        termination().await;
+        tokio::time::sleep(Duration::from_secs(15)).await;
+    };
+    // Limit the wait for open requests, because a stream or a stalled client may never finish.
+    tokio::select! {
+        result = server => result?,
+        () = deadline => eprintln!("shutting down with requests still open"),
+    }
     // Lets locked work finish and releases the locks. `distlock::drain` would only drain the default manager.
-    locks.drain(Duration::from_secs(20)).await;
+    locks.drain(Duration::from_secs(10)).await;
     Ok(())
 }
 
