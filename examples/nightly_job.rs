@@ -48,7 +48,15 @@ async fn run_schedule(schedule: &Cron, duration: Duration) -> Result<(), Error> 
         retry_delay = FIRST_RETRY_DELAY;
         let next = schedule.find_next_occurrence(&due, false)?;
         println!("sleeping until {next}");
-        tokio::time::sleep((next - Utc::now()).to_std().unwrap_or_default()).await;
+        sleep_until(next).await;
+    }
+}
+
+/// Checks the wall clock every minute, because tokio's timers can stop while the machine is suspended.
+async fn sleep_until(time: DateTime<Utc>) {
+    while Utc::now() < time {
+        let remaining = (time - Utc::now()).to_std().unwrap_or_default();
+        tokio::time::sleep(remaining.min(Duration::from_secs(60))).await;
     }
 }
 

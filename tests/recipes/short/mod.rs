@@ -7,6 +7,7 @@ fn the_page_has_the_code_that_is_tested() {
     for ((name, page), code) in [
         (locks, include_str!("changing_limit.rs")),
         (jobs, include_str!("leader_address.rs")),
+        (jobs, include_str!("nightly_job.rs")),
         (locks, include_str!("rate_limit.rs")),
         (locks, include_str!("several_permits.rs")),
     ] {
@@ -70,6 +71,96 @@ mod leader_address {
     }
 }
 
+mod nightly_job {
+    use std::cell::RefCell;
+
+    use distlock::{LockManager, with_manager};
+    use tokio::time::sleep;
+
+    const MINUTE: Duration = Duration::from_secs(60);
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    /// Shadows the crate for the recipe, with a wall clock that can jump ahead of tokio's clock.
+    mod chrono {
+        use std::{cell::Cell, time::Duration};
+
+        use tokio::time::Instant;
+
+        type Time = ::chrono::DateTime<::chrono::Utc>;
+
+        thread_local! {
+            /// A wall-clock time, and tokio's time at that moment.
+            static ORIGIN: Cell<(Time, Instant)> =
+                Cell::new(("2026-01-01T21:00:00Z".parse().unwrap(), Instant::now()));
+        }
+
+        pub(super) struct Utc;
+
+        impl Utc {
+            pub(super) fn now() -> Time {
+                let (time, instant) = ORIGIN.get();
+                time + instant.elapsed()
+            }
+        }
+
+        /// Makes the recipe's `DateTime<Utc>` the real type, although its `Utc` is not.
+        pub(super) type DateTime<Z> = <Z as Zone>::Time;
+
+        pub(super) trait Zone {
+            type Time;
+        }
+
+        impl Zone for Utc {
+            type Time = Time;
+        }
+
+        /// Advances the wall clock but not tokio's clock, as a suspend does on Linux.
+        pub(super) fn suspend(duration: Duration) {
+            ORIGIN.set((Utc::now() + duration, Instant::now()));
+        }
+    }
+
+    thread_local! {
+        static OUTPUT: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
+    }
+
+    /// Captures the job's output.
+    macro_rules! println {
+        ($line:literal) => {
+            OUTPUT.with_borrow_mut(|output| output.push(format!($line)))
+        };
+    }
+
+    include!("nightly_job.rs");
+
+    #[tokio::test(start_paused = true)]
+    async fn a_run_that_is_due_during_a_suspend_starts_after_the_machine_resumes() {
+        let laptop = async {
+            sleep(HOUR).await;
+            assert_eq!(OUTPUT.take(), ["cleaning up for 2026-01-01 03:00:00 UTC"]);
+            chrono::suspend(8 * HOUR);
+            sleep(MINUTE + Duration::from_secs(1)).await;
+            assert_eq!(OUTPUT.take(), ["cleaning up for 2026-01-02 03:00:00 UTC"]);
+
+            // It is now 06:01, and the next run is neither early nor late.
+            sleep(20 * HOUR + 58 * MINUTE).await;
+            assert_eq!(OUTPUT.take(), [""; 0]);
+            sleep(MINUTE).await;
+            assert_eq!(OUTPUT.take(), ["cleaning up for 2026-01-03 03:00:00 UTC"]);
+        };
+        tokio::select! {
+            result = with_manager(LockManager::in_memory(), run_schedule()) => panic!("{result:?}"),
+            () = laptop => {}
+        }
+    }
+
+    #[test]
+    fn the_example_sleeps_like_the_recipe() {
+        let (_, sleeping) = include_str!("nightly_job.rs").split_once("false)?;\n").unwrap();
+        assert!(include_str!("../../../examples/nightly_job.rs").contains(sleeping), "{sleeping}");
+    }
+}
+
 mod rate_limit {
     use distlock::{LockManager, with_manager};
     use futures_util::future::join_all;
@@ -111,5 +202,30 @@ mod several_permits {
             }
         };
         join_all([8, 5, 6, 7, 1, 8].map(job)).await;
+    }
+}
+
+/// `docs/using.md` describes this recipe in a sentence.
+#[cfg(feature = "postgres")]
+mod tenants {
+    use std::sync::Arc;
+
+    use distlock::{LockManager, store::PostgresStore};
+    use test_support::PostgresServer;
+
+    #[tokio::test]
+    async fn more_tenants_than_connections_hold_the_same_key() {
+        let server = PostgresServer::start();
+        let limit: i32 = server.value("SELECT current_setting('max_connections')::int").await;
+        let store = Arc::new(PostgresStore::open(&server.url()).unwrap());
+        let mut guards = Vec::new();
+        for number in 0..=limit {
+            let tenant = format!("tenant-{number}");
+            let locks = LockManager::builder().store(Arc::clone(&store)).namespace(tenant).build().unwrap();
+            guards.push(locks.lock("invoices").acquire().await.unwrap());
+        }
+        for guard in guards {
+            guard.release().await.unwrap();
+        }
     }
 }

@@ -1,0 +1,43 @@
+use std::time::Duration;
+
+use chrono::{DateTime, Utc};
+use croner::Cron;
+use distlock::distributed_lock;
+
+type Error = Box<dyn std::error::Error + Send + Sync>;
+
+const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
+
+#[distributed_lock(key = "nightly:{due.timestamp()}", once = "2d", wait = "4h", on_done = skip)]
+#[distributed_lock(key = "nightly", wait = "2h", max_hold = "1h")]
+async fn clean_up(due: DateTime<Utc>) -> Result<(), Error> {
+    println!("cleaning up for {due}");
+    Ok(())
+}
+
+async fn run_schedule() -> Result<(), Error> {
+    let schedule: Cron = "0 3 * * *".parse()?;
+    let mut retry_delay = FIRST_RETRY_DELAY;
+    loop {
+        // Start with the latest scheduled time, in case that run was missed or interrupted.
+        let due = schedule.find_previous_occurrence(&Utc::now(), true)?;
+        if let Err(error) = clean_up(due).await {
+            tracing::error!(%error, %due, ?retry_delay, "the nightly job failed; retrying");
+            tokio::time::sleep(retry_delay).await;
+            retry_delay = MAX_RETRY_DELAY.min(retry_delay * 2);
+            continue;
+        }
+        retry_delay = FIRST_RETRY_DELAY;
+        let next = schedule.find_next_occurrence(&due, false)?;
+        sleep_until(next).await;
+    }
+}
+
+/// Checks the wall clock every minute, because tokio's timers can stop while the machine is suspended.
+async fn sleep_until(time: DateTime<Utc>) {
+    while Utc::now() < time {
+        let remaining = (time - Utc::now()).to_std().unwrap_or_default();
+        tokio::time::sleep(remaining.min(Duration::from_secs(60))).await;
+    }
+}
