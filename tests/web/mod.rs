@@ -6,7 +6,9 @@ mod examples;
 mod idempotency;
 #[cfg(feature = "tower")]
 mod layer;
+mod readme;
 mod shop;
+mod streams;
 #[cfg(unix)]
 mod termination;
 #[cfg(unix)]
