@@ -105,7 +105,7 @@ async fn a_restored_stub_gets_the_grants_of_the_other_routines() {
 
 /// Returns the manual's SQL that drops versions 1 and 2.
 fn drop_old_versions() -> &'static str {
-    let manual = include_str!("../../docs/postgres-operations.md");
+    let manual = include_str!("../../UPGRADING.md");
     let (_, section) = manual.split_once("### Dropping the routines of old versions").expect("the section");
     let (_, block) = section.split_once("```sql").expect("its SQL");
     block.split_once("```").expect("the end of the SQL").0

@@ -80,7 +80,7 @@ async fn an_old_process_fails_on_a_new_database_and_changes_nothing() {
 async fn an_old_process_fails_and_changes_nothing_after_its_routines_were_dropped() {
     let server = used_database();
     server.execute(PostgresStore::SCHEMA).await;
-    let manual = include_str!("../../../../../docs/postgres-operations.md");
+    let manual = include_str!("../../../../../UPGRADING.md");
     let (_, section) = manual.split_once("### Dropping the routines of old versions").expect("the section");
     let (_, block) = section.split_once("```sql").expect("its SQL");
     server.execute(block.split_once("```").expect("the end of the SQL").0).await;
