@@ -2,6 +2,8 @@
 //!
 //! # Writing your code
 //! - [`tutorial`]: from one process to two, then a server and an axum service
+//! - [`installing`]: Cargo features, and the supported versions of other crates
+//! - [`features`]: what each argument is for, and what to write for each use case
 //! - [`using`]: the manager, keys, `ttl` and `wait`, errors, and graceful shutdown
 //! - [`locks`]: semaphores, read-write locks, several keys, nested calls, spawned tasks and HTTP handlers
 //! - [`jobs`]: run-once jobs, cron, leader election and database migrations
@@ -9,6 +11,7 @@
 //! - [`fencing`]: rejecting stale writes
 //! - [`testing`]: testing locked functions, with or without a server
 //! - [`migrating`]: replacing a hand-written `SET NX` lock, a PostgreSQL advisory lock, or another library
+//! - [`comparison`]: the features of distlock and of other libraries
 //!
 //! # Stores
 //! - [`redis`]: server settings, URLs, TLS, ACLs and managed Redis
@@ -28,6 +31,7 @@
 //! These files are in the repository:
 //!
 //! - `README.md`: how to install distlock
+//! - `examples/README.md`: complete programs, starting with web handlers
 //! - `CHANGELOG.md`: what is in each release
 //! - `DESIGN.md`: how distlock works, and what it stores on the server
 //! - `distlock-cli/README.md`: the `distlock` command-line tool
@@ -98,6 +102,9 @@ page!(guarantees, "../docs/guarantees.md");
 page!(waiting, "../docs/waiting.md");
 page!(platforms, "../docs/platforms.md");
 page!(fencing, "../docs/fencing.md");
+page!(installing, "../docs/installing.md");
+page!(features, "../docs/features.md");
+page!(comparison, "../docs/comparison.md");
 
 // The hidden names below keep existing links working.
 #[doc(hidden)]

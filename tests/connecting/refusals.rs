@@ -227,7 +227,7 @@ async fn every_unusable_answer_is_an_error_of_its_kind() {
     }
 }
 
-/// The README's first program ends with a shutdown.
+/// The tutorial's first program ends with a shutdown.
 #[tokio::test]
 async fn a_shutdown_is_held_up_by_a_refusal_for_seconds_only() {
     let server = RedisServer::start();

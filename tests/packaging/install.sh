@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Follows the README in an existing project with an old lock file: runs its install commands, and then its first example.
+# Follows the README in an existing project with an old lock file: runs its install commands and the remedy for that
+# lock file, then starts its program and sends its `curl` calls.
 #
 # The commands use a git URL, because Cargo upgrades a project's locked crates for a path dependency, but not for a git one.
 set -euo pipefail
@@ -15,8 +16,13 @@ first_block() {
     awk -v fence='```'"$1" '$0 == fence && !done { inside = 1; next } inside && /^```/ { inside = 0; done = 1 } inside'
 }
 
-# Cargo would otherwise keep one checkout for each run.
-trap 'rm -rf "${CARGO_HOME:-$HOME/.cargo}"/git/{db,checkouts}/distlock-install-check-*' EXIT
+program=
+clean_up() {
+    [ -z "$program" ] || kill "$program"
+    # Cargo would otherwise keep one checkout for each run.
+    rm -rf "${CARGO_HOME:-$HOME/.cargo}"/git/{db,checkouts}/distlock-install-check-*
+}
+trap clean_up EXIT
 rm -rf "$snapshot" "$scratch/service"
 mkdir -p "$snapshot" "$scratch/service/src"
 
@@ -42,13 +48,43 @@ debug = false
 [dependencies]
 tokio = { version = "1", features = ["full"] }
 MANIFEST
-first_block rust <"$repository/README.md" >src/main.rs
+first_block rust,no_run <"$repository/README.md" >src/main.rs
 cargo generate-lockfile --quiet
 cargo update tokio --precise "$old_tokio"
 
+# Prints the name and version of each crate in the lock file.
+locked_crates() {
+    awk -F '"' '/^name = / { name = $2 } /^version = "/ { print name, $2 }' Cargo.lock | sort
+}
+locked_crates >"$scratch/crates-before"
+
 commands=$(sed -n '/^## Install/,$p' "$repository/README.md" | first_block sh)
-bash -euxc "${commands//"<the repository's URL>"/file://$snapshot}"
-cargo run --target-dir "$scratch/build"
+if bash -euxc "${commands//"<the repository's URL>"/file://$snapshot}" 2>"$scratch/errors" && cargo fetch 2>>"$scratch/errors"; then
+    echo "install.sh: Cargo accepted tokio $old_tokio, so the README's remedy was not tested" >&2
+    exit 1
+fi
+cat "$scratch/errors"
+# The README quotes this message, and names the remedy.
+# shellcheck disable=SC2016
+message='failed to select a version for `tokio`' remedy='cargo update tokio'
+grep -qF "$message" "$scratch/errors"
+grep -qF "$message" "$repository/README.md"
+grep -qF "$remedy" "$repository/README.md"
+$remedy
+cargo build --target-dir "$scratch/build"
+
+# Only tokio and its own crates may have changed.
+if locked_crates | comm -13 - "$scratch/crates-before" | grep -v '^tokio[ -]'; then
+    echo "install.sh: the README's commands changed these crates of the project" >&2
+    exit 1
+fi
+
+port=$((20000 + $$ % 10000))
+PORT=$port "$scratch/build/debug/service" &
+program=$!
+curl --silent --retry 20 --retry-connrefused --retry-delay 1 "localhost:$port"
+calls=$(first_block sh <"$repository/README.md")
+diff <(first_block text <"$repository/README.md") <(bash -c "${calls//3000/$port}" | tr -d '\r')
 
 # The manual enables features without repeating the URL, so Cargo has to keep the source that the README gave it.
 commands=$(grep -h '^cargo add .*distlock' "$repository"/docs/*.md)

@@ -6,10 +6,12 @@ use std::{
     path::PathBuf,
 };
 
-use crate::{manual, none, root, text};
+use crate::{INDEX, manual, none, root, text};
 
-/// The pages outside `docs/` whose links are checked.
-const OTHER_PAGES: [&str; 7] = [
+/// The pages outside the manual whose links are checked.
+const OTHER_PAGES: [&str; 9] = [
+    INDEX,
+    "examples/README.md",
     "README.md",
     "CHANGELOG.md",
     "CONTRIBUTING.md",
@@ -63,7 +65,7 @@ fn target_on_github(label: &str) -> String {
 fn target_in_rustdoc(label: &str) -> String {
     let (page, anchor) = split_label(label);
     let file = format!("docs/{page}.md");
-    if file == NO_MODULE || !root().join(file).exists() {
+    if [NO_MODULE, INDEX].contains(&file.as_str()) || !root().join(file).exists() {
         return "crate::guide#more-pages".to_owned();
     }
     // `file` is also the name of a macro.
@@ -98,7 +100,7 @@ fn every_link_leads_to_a_file_and_a_section() {
             let line: String = line.split('`').step_by(2).collect();
             let inline = line.split("](").skip(1).filter_map(|rest| rest.split(')').next());
             // Only definitions can be replaced for rustdoc.
-            if file.starts_with("docs/") && inline.clone().any(|target| target.contains(".md")) {
+            if !OTHER_PAGES.contains(&file.as_str()) && inline.clone().any(|target| target.contains(".md")) {
                 complaints.push(format!("{file}:{number}: link to another page as `[text][page#section]`"));
             }
             let defined = definition(&line).map(|(_, target)| target);

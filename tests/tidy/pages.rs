@@ -1,12 +1,26 @@
-//! The README names every page, and the code of every page is compiled.
+//! The indexes name every page and every example, and the code of every page is compiled.
 
-use crate::{manual, none, text};
+use std::fs;
+
+use crate::{INDEX, manual, none, root, text};
 
 #[test]
-fn the_readme_names_every_page_and_its_code_is_compiled() {
-    let (readme, guide) = (text("README.md"), text("src/guide.rs"));
+fn the_index_of_examples_names_every_example() {
+    let index = text("examples/README.md");
+    let entries = fs::read_dir(root().join("examples")).unwrap();
+    let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    let is_linked =
+        |name: &str| [")", "/", ".rs)"].iter().any(|end| index.contains(&format!("]({name}{end}")));
+    let missing = names.filter(|name| name != "README.md" && !is_linked(name));
+    none(missing.map(|name| format!("examples/README.md: say what {name} shows, and how to run it")));
+}
+
+#[test]
+fn the_index_names_every_page_and_its_code_is_compiled() {
+    let (index, guide) = (text(INDEX), text("src/guide.rs"));
     for (file, page) in manual() {
-        assert!(readme.contains(&file), "README.md: name {file} in a table of pages");
+        let link = file.replace("docs/", "](");
+        assert!(index.contains(&link), "{INDEX}: name {file} in a table of pages");
         assert!(guide.contains(&format!("\"../{file}\"")), "src/guide.rs: include {file}");
         // `tests/drivers` compiles these blocks, with crates that the doctests do not have.
         let page = ["sqlx_0_8/wrapper.rs", "error_stack/handler.rs"].iter().fold(page, |page, block| {

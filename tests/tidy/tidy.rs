@@ -43,10 +43,13 @@ fn files(folder: &str, ending: &str) -> BTreeMap<String, String> {
     found
 }
 
-/// The pages of `docs/`, without symbolic links to them.
+/// The manual's index, which is only for people who read the files. `distlock::guide` has its own.
+const INDEX: &str = "docs/README.md";
+
+/// The pages of `docs/`, without the index and without symbolic links to them.
 fn manual() -> BTreeMap<String, String> {
     let mut pages = files("docs", ".md");
-    pages.retain(|file, _| !root().join(file).is_symlink());
+    pages.retain(|file, _| file != INDEX && !root().join(file).is_symlink());
     pages
 }
 
