@@ -12,7 +12,7 @@ use distlock::{LockError, LockManager, distributed_lock};
 
 #[distributed_lock(key = "order:{id}", ttl = 30)]
 async fn fulfil(Path(id): Path<u64>) -> Result<String, LockError> {
-    tokio::time::sleep(Duration::from_secs(2)).await; // your work
+    tokio::time::sleep(Duration::from_millis(500)).await; // your work
     Ok(format!("order {id} is fulfilled\n"))
 }
 

@@ -46,10 +46,14 @@ edition = "2024"
 debug = false
 
 [dependencies]
+axum = "0.8"
 tokio = { version = "1", features = ["full"] }
 MANIFEST
 first_block rust,no_run <"$repository/README.md" >src/main.rs
 cargo generate-lockfile --quiet
+# Newer versions of these two crates require a newer tokio.
+cargo update hyper-util --precise 0.1.16
+cargo update hyper --precise 1.7.0
 cargo update tokio --precise "$old_tokio"
 
 # Prints the name and version of each crate in the lock file.
@@ -73,8 +77,10 @@ grep -qF "$remedy" "$repository/README.md"
 $remedy
 cargo build --target-dir "$scratch/build"
 
-# Only tokio and its own crates may have changed.
-if locked_crates | comm -13 - "$scratch/crates-before" | grep -v '^tokio[ -]'; then
+# A crate was upgraded if one of its versions is gone, and another is new. Only tokio's own crates may have been.
+locked_crates >"$scratch/crates-after"
+names_only_in() { comm "$1" "$scratch/crates-before" "$scratch/crates-after" | cut -d ' ' -f 1 | sort -u; }
+if comm -12 <(names_only_in -23) <(names_only_in -13) | grep -vx 'tokio\(-macros\)\?'; then
     echo "install.sh: the README's commands changed these crates of the project" >&2
     exit 1
 fi

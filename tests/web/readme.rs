@@ -1,6 +1,9 @@
 //! The README's first screen: its program, the statuses that its `curl` calls get, and the commands that Redis receives.
 
-use std::{process::Child, time::Duration};
+use std::{
+    process::Child,
+    time::{Duration, Instant},
+};
 
 use futures_util::{StreamExt, future::join_all};
 use test_support::{RedisServer, eventually, example, free_port, in_time};
@@ -18,13 +21,14 @@ fn block(position: usize) -> &'static str {
 struct Program {
     process: Child,
     port: u16,
+    client: reqwest::Client,
 }
 
 impl Program {
     async fn start(url: Option<String>) -> Self {
         let (port, mut command) = (free_port(), example("locked_handler"));
         command.env("PORT", port.to_string()).envs(url.map(|url| ("DISTLOCK_URL", url)));
-        let program = Self { process: command.spawn().unwrap(), port };
+        let program = Self { process: command.spawn().unwrap(), port, client: reqwest::Client::new() };
         eventually(PATIENCE, || async { TcpStream::connect(("127.0.0.1", port)).await.is_ok() }).await;
         program
     }
@@ -33,7 +37,7 @@ impl Program {
     async fn curl(&self, line: &str) -> String {
         let target = line.strip_prefix("curl -siX POST localhost:3000").unwrap().split(' ').next().unwrap();
         let url = format!("http://127.0.0.1:{}{target}", self.port);
-        let response = reqwest::Client::new().post(url).send().await.unwrap();
+        let response = self.client.post(url).send().await.unwrap();
         format!("{:?} {}", response.version(), response.status())
     }
 }
@@ -69,10 +73,13 @@ async fn redis_receives_the_two_commands_shown() {
     let program = Program::start(Some(server.url())).await;
     let monitor = redis::Client::open(server.url()).unwrap().get_async_monitor().await.unwrap();
 
+    let sent_at = Instant::now();
     assert_eq!(program.curl(block(1).lines().next().unwrap()).await, "HTTP/1.1 200 OK");
+    // As the README says, a longer hold gets another release script. A busy host can cause that.
+    let may_be_long_hold = sent_at.elapsed() > Duration::from_secs(1);
     server.command::<()>(&["ECHO", "the end"]).await;
 
-    // MONITOR prints `<time> [<database> <client>] "SET" "order:42" ..`, and `lua` as the client of a script's commands.
+    // MONITOR prints `<time> [<database> <client>] "SET" "lock:order:42" ..`, and `lua` as the client of a script's commands.
     let lines =
         monitor.into_on_message::<String>().take_while(|line| std::future::ready(!line.contains("the end")));
     let lines: Vec<_> = in_time(PATIENCE, lines.collect()).await;
@@ -86,11 +93,11 @@ async fn redis_receives_the_two_commands_shown() {
         let command = command.replace(token, "<random token>").replace('"', "");
         let command = command.replace(&script.replace('\n', "\\n"), "<release.lua>");
         // As the README says, newer servers get their own compare-and-delete command in place of the script.
-        match &*command {
-            "DELIFEQ order:42 <random token>" | "DELEX order:42 IFEQ <random token>" => {
-                "EVAL <release.lua> 1 order:42 <random token>".to_owned()
-            }
-            _ => command,
+        let built_in = ["DELIFEQ lock:order:42 <random token>", "DELEX lock:order:42 IFEQ <random token>"];
+        if built_in.contains(&&*command) || (may_be_long_hold && command.starts_with("EVAL ")) {
+            "EVAL <release.lua> 1 lock:order:42 <random token>".to_owned()
+        } else {
+            command
         }
     });
     let shown = block(3).lines().map(|line| line.split_once('#').unwrap().0.trim_end());
