@@ -157,9 +157,7 @@ pub(super) fn around_commit(manager: &Arc<ManagerState>) -> impl Iterator<Item =
 pub(crate) fn depend_on_replayed_work(manager: &Arc<ManagerState>) {
     for frame in frames(manager).filter(|frame| frame.lease.options.once.is_some()) {
         if let Some(state) = &frame.lease.ticket {
-            // Another call has committed the result, with settings that this call cannot see.
-            let run = state.grant.database.latest_run();
-            state.add_commit(run.until_restart(), run.until_restart());
+            state.depend_on(&crate::engine::lease::Commits::replayed(&state.grant.database.latest_run()));
         }
     }
 }

@@ -65,7 +65,7 @@ impl LockGuard {
     #[doc(hidden)]
     pub fn mark_as_named(&self) {
         if let Some(state) = &self.lease.ticket {
-            state.is_named.store(true, Relaxed);
+            state.has_guard_variable.store(true, Relaxed);
         }
     }
 
@@ -127,12 +127,11 @@ impl LockGuard {
         let lease @ Lease { key, owner, options, .. } = &*self.lease;
         #[cfg(feature = "postgres")]
         if let Some(state) = &lease.ticket {
-            use crate::engine::lease::{Recorder, stricter};
+            use crate::engine::lease::Recorder;
             match state.recorder() {
                 Recorder::Library => {}
-                Recorder::LibraryDuring { all_commits, latest_commit } => {
-                    let expected_run = stricter(&all_commits, &latest_commit);
-                    return self.record_during(state, expected_run, window, result).await;
+                Recorder::LibraryUnlessLost(commits) => {
+                    return self.record_unless_lost(state, &commits, window, result).await;
                 }
                 Recorder::Transaction(progress) => {
                     self.verify_record(state, &progress, result).await;

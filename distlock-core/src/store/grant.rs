@@ -8,6 +8,7 @@ use std::{fmt, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
 use uuid::Uuid;
 
+use super::server_run::{RunCondition, ServerRun};
 use crate::types::{error::StoreError, key::Key, token::OwnerToken};
 
 type Reply<T> = futures_util::future::BoxFuture<'static, Result<T, StoreError>>;
@@ -26,33 +27,6 @@ impl fmt::Debug for Grant {
     }
 }
 
-/// Describes a run of a server, from its start or recovery until it stops. No commit is lost within one run.
-///
-/// The format is `<history>;<start>;<is synchronous>`, from `server_run_@` in the store's `schema/records.sql`. A
-/// prefix of it states what must stay the same for a commit to survive.
-#[derive(Clone)]
-pub(crate) struct ServerRun(Arc<str>);
-
-impl ServerRun {
-    pub(crate) fn new(description: impl Into<Arc<str>>) -> Self {
-        Self(description.into())
-    }
-
-    /// Returns the prefix that every restart and failover changes.
-    pub(crate) fn until_restart(&self) -> &str {
-        // Before the server's first response, this is a prefix of no run.
-        self.0.rfind(';').map_or("unknown", |end| &self.0[..=end])
-    }
-
-    /// Returns the prefix that changes if a completed commit of this run may be lost.
-    pub(crate) fn until_commit_is_lost(&self) -> &str {
-        match self.0.find(';') {
-            Some(end) if self.0.ends_with(";t") => &self.0[..=end],
-            _ => self.until_restart(),
-        }
-    }
-}
-
 /// The store behind a grant, and the operations on a completion record whose work is in that store's database.
 pub(crate) trait Database: Send + Sync {
     /// Does what [`Store::end_requests`](super::Store::end_requests) does, which a wrapper may not forward.
@@ -61,8 +35,7 @@ pub(crate) trait Database: Send + Sync {
     /// Returns the run of the server that responded last. The server may have restarted since.
     fn latest_run(&self) -> ServerRun;
 
-    /// Stores a record like [`Store::mark_done`](super::Store::mark_done), if the server's run starts with
-    /// `expected_run`.
+    /// Stores a record like [`Store::mark_done`](super::Store::mark_done), if the server's run meets `condition`.
     fn create_record(
         self: Arc<Self>,
         key: &Key,
@@ -70,7 +43,7 @@ pub(crate) trait Database: Send + Sync {
         ttl: Duration,
         window: Duration,
         result: &str,
-        expected_run: Arc<str>,
+        condition: &RunCondition,
     ) -> Reply<Created>;
 
     /// Finds the record that the owner's transaction has committed, and sets its result if one is given. With

@@ -16,6 +16,7 @@
 //! - `contract`: the trait, and the types of its operations
 //! - `diagnosis`: the report of the server checks
 //! - `grant`: what a grant carries if transactions can verify it
+//! - `server_run`: whether a PostgreSQL server may have lost a commit
 //! - `cache`: maps whose entries expire
 
 mod cache;
@@ -34,6 +35,7 @@ pub(crate) mod redis;
 pub(crate) mod retry;
 pub(crate) mod rules;
 pub(crate) mod schemes;
+pub(crate) mod server_run;
 pub(crate) mod settings;
 pub(crate) mod url;
 

@@ -11,7 +11,7 @@
 //! - [`health`] measures the lease's margin, and reports the end of the hold.
 //! - [`owner`] tracks the store's state for an owner token before and after its lease, and decides when to
 //!   release it.
-//! - [`ticket`] has the state of a lease that transactions can verify.
+//! - [`ticket`] has the state of a lease that transactions can verify, and [`commits`] what its work depends on.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -37,18 +37,21 @@ use crate::{
     },
 };
 
+mod commits;
 mod health;
 mod owner;
 mod release;
 mod renewal;
 mod ticket;
 
+#[cfg(any(feature = "postgres", feature = "replay"))]
+pub(crate) use commits::Commits;
 pub use health::LeaseHealth;
 pub(crate) use owner::{Abandoned, Action, Cleanup, Event, Owner, OwnerState, PendingAcquire, Sent, Stage};
 #[cfg(feature = "replay")]
 pub(crate) use ticket::ReplaySettings;
 #[cfg(feature = "postgres")]
-pub(crate) use ticket::{Progress, Recorder, stricter};
+pub(crate) use ticket::{Progress, Recorder};
 pub(crate) use ticket::{Relation, TicketState};
 
 /// Returns how long a lease can be trusted, measured from just before its request was sent. The server

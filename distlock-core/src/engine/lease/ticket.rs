@@ -4,7 +4,7 @@
 
 use std::sync::{Arc, Weak, atomic::AtomicBool};
 
-use super::Lease;
+use super::{Lease, commits::Commits};
 use crate::{store::grant::Grant, util::sync::Mutex};
 
 pub(crate) struct TicketState {
@@ -13,7 +13,7 @@ pub(crate) struct TicketState {
     #[cfg(feature = "replay")]
     pub(crate) replay: std::sync::OnceLock<ReplaySettings>,
     /// Whether the lease belongs to an attribute with `guard`, whose function decides what that guard records.
-    pub(crate) is_named: AtomicBool,
+    pub(crate) has_guard_variable: AtomicBool,
     /// The other leases of this manager that the lease's function runs under.
     neighbours: Mutex<Vec<(Weak<Lease>, Relation)>>,
     recorder: Mutex<Recorder>,
@@ -47,13 +47,8 @@ pub(crate) enum Recorder {
     /// The library, when the work has succeeded.
     #[default]
     Library,
-    /// The library, unless the server may have lost the work. Both fields are prefixes of a [`ServerRun`](crate::store::grant::ServerRun).
-    LibraryDuring {
-        /// What must not change for all commits so far to survive.
-        all_commits: Arc<str>,
-        /// What must not change for the latest commit. Any restart loses a transaction that is still open.
-        latest_commit: Arc<str>,
-    },
+    /// The library, unless the server may have lost one of these commits.
+    LibraryUnlessLost(Commits),
     /// Only the user's transaction.
     Transaction(Progress),
 }
@@ -75,7 +70,7 @@ impl TicketState {
             grant,
             #[cfg(feature = "replay")]
             replay: std::sync::OnceLock::new(),
-            is_named: AtomicBool::new(false),
+            has_guard_variable: AtomicBool::new(false),
             neighbours: Mutex::default(),
             recorder: Mutex::default(),
         }
@@ -102,21 +97,13 @@ impl TicketState {
         *self.recorder.lock() = Recorder::Transaction(progress);
     }
 
-    /// Records that this lease's success depends on a commit, which survives as long as the server's run starts with
-    /// `needs`. Until a later commit, the run must also start with `needs_for_now`.
-    pub(crate) fn add_commit(&self, needs: &str, needs_for_now: &str) {
+    /// Records that the success of this lease's work depends on a further commit.
+    pub(crate) fn depend_on(&self, commit: &Commits) {
         let mut recorder = self.recorder.lock();
-        let all_commits = match &*recorder {
+        *recorder = Recorder::LibraryUnlessLost(match &*recorder {
             Recorder::Transaction(_) => return,
-            Recorder::Library => needs.into(),
-            Recorder::LibraryDuring { all_commits, .. } => stricter(all_commits, needs).into(),
-        };
-        *recorder = Recorder::LibraryDuring { all_commits, latest_commit: needs_for_now.into() };
+            Recorder::Library => commit.clone(),
+            Recorder::LibraryUnlessLost(earlier) => earlier.followed_by(commit),
+        });
     }
-}
-
-/// Combines two conditions on the server's run. If they contradict each other, the earlier one no longer holds, and so
-/// prevents the record.
-pub(crate) fn stricter<'a>(earlier: &'a str, later: &'a str) -> &'a str {
-    if later.starts_with(earlier) { later } else { earlier }
 }

@@ -1,64 +1,12 @@
 //! `check`, `commit` and `commit_done`: check the locks in the application's transaction, and commit it.
 
-use std::{borrow::BorrowMut, fmt::Write};
-
-use futures_util::future::join_all;
-
 use super::{
-    SqlTransaction,
-    checked::{CheckedLocks, Record},
-    ticket::ANOTHER_STORE,
+    CommitValue, SqlTransaction,
+    checked_locks::CheckedLocks,
+    checked_transaction::{CheckedTransaction, Statement},
+    record::{assign_result, payload},
 };
-use crate::{
-    engine::lease::{Lease, Progress},
-    guard::LockGuard,
-    store::{
-        grant::ServerRun,
-        postgres::{CHECK_QUERY, DONE_QUERY},
-        retry::send_with_retries,
-    },
-    types::error::LostReason,
-};
-
-/// The SQLSTATEs with which a check reports a lost lock. Above READ COMMITTED, a lease that was deleted after the
-/// snapshot causes a serialization failure.
-const MAY_BE_LOST: [&str; 2] = ["DL001", "40001"];
-
-/// A value that [`LockGuard::commit_done`] can store: `()`, and with the `replay` feature any type that implements
-/// serde's `Serialize` and `Deserialize`.
-#[diagnostic::on_unimplemented(
-    message = "`commit_done` cannot store `{Self}`",
-    note = "pass `()`, or enable the `replay` feature of distlock and derive `Serialize` and `Deserialize`"
-)]
-pub trait CommitValue: sealed::ToJson + Send {}
-
-#[cfg(not(feature = "replay"))]
-impl CommitValue for () {}
-
-#[cfg(feature = "replay")]
-#[diagnostic::do_not_recommend]
-impl<T: serde::Serialize + serde::de::DeserializeOwned + Send> CommitValue for T {}
-
-mod sealed {
-    pub trait ToJson {
-        /// Returns `None` if the value cannot be replayed. The reason is logged when the function returns the value.
-        fn to_json(&self, max_bytes: usize) -> Option<String>;
-    }
-
-    #[cfg(not(feature = "replay"))]
-    impl ToJson for () {
-        fn to_json(&self, _: usize) -> Option<String> {
-            None
-        }
-    }
-
-    #[cfg(feature = "replay")]
-    impl<T: serde::Serialize + serde::de::DeserializeOwned> ToJson for T {
-        fn to_json(&self, max_bytes: usize) -> Option<String> {
-            crate::util::json::to_stored(self, max_bytes).ok().map(|stored| stored.json)
-        }
-    }
-}
+use crate::{engine::lease::Progress, guard::LockGuard};
 
 impl LockGuard {
     /// Checks the locks in a PostgreSQL transaction that the caller commits later, and keeps them until it ends.
@@ -106,7 +54,7 @@ impl LockGuard {
         &self,
         transaction: &mut T,
     ) -> impl Future<Output = Result<(), T::Error>> + Send {
-        async move { self.run_check::<T, _>(CheckedLocks::of(self), transaction, None).await.map(drop) }
+        async move { CheckedTransaction::check::<T>(self, transaction, Statement::Check).await.map(drop) }
     }
 
     /// Commits a PostgreSQL transaction, but only if the locks are still held.
@@ -150,7 +98,7 @@ impl LockGuard {
         &self,
         transaction: T,
     ) -> impl Future<Output = Result<(), T::Error>> + Send {
-        async move { self.run_check::<T, T>(CheckedLocks::of(self), transaction, None).await?.commit().await }
+        async move { CheckedTransaction::check::<T>(self, transaction, Statement::Check).await?.commit().await }
     }
 
     /// Commits a PostgreSQL transaction together with the completion record of [`once`](crate::LockRequest::once), and
@@ -204,8 +152,8 @@ impl LockGuard {
             record.leave_to_transaction(Progress::InDoubt);
         }
         async move {
-            let done = Some((&records[..], json.as_deref()));
-            self.run_check::<T, T>(locks, transaction, done).await?.commit().await?;
+            let done = Statement::Done { records: &records, json: json.as_deref() };
+            CheckedTransaction::check::<T>(self, transaction, done).await?.commit().await?;
             for (place, record) in records.iter().enumerate() {
                 // An earlier commit through another guard may have stored the other records.
                 record.leave_to_transaction(match place {
@@ -217,122 +165,4 @@ impl LockGuard {
             Ok(value)
         }
     }
-
-    /// Runs `distlock.check`, or `distlock.done` if `done` has the records and their result.
-    ///
-    /// The call chain is read at the first poll, because `guard.run(lock.commit(tx))` only encloses the commit from
-    /// then on.
-    async fn run_check<'a, T: SqlTransaction, B: BorrowMut<T>>(
-        &self,
-        locks: Option<CheckedLocks<'a>>,
-        mut transaction: B,
-        done: Option<(&[Record], Option<&str>)>,
-    ) -> Result<Checked<'a, B>, T::Error> {
-        let locks = locks.map(CheckedLocks::with_call_chain);
-        let (records, json) = done.unwrap_or_default();
-        let ticket = locks.as_ref().map_or_else(|| ANOTHER_STORE.to_owned(), |locks| locks.ticket(records));
-        let checked = if done.is_some() {
-            transaction
-                .borrow_mut()
-                .query_text(DONE_QUERY, &[Some(&ticket), json.map(to_ascii).as_deref()])
-                .await
-        } else {
-            transaction.borrow_mut().query_text(CHECK_QUERY, &[Some(&ticket)]).await
-        };
-        let Some(locks) = locks else { return checked.map(|_| Checked { transaction, top_level: None }) };
-        match checked {
-            Ok(reply) => {
-                let (is_top_level, run) = reply.split_once(' ').unwrap_or_default();
-                let run = ServerRun::new(run);
-                locks.add_commit(&run, true);
-                Ok(Checked { transaction, top_level: (is_top_level == "t").then_some((locks, run)) })
-            }
-            Err(error) => {
-                // Behind a pooler, the renewals may need the transaction's server connection.
-                drop(transaction);
-                if T::sqlstate(&error).is_some_and(|code| MAY_BE_LOST.contains(&&*code)) {
-                    let renewals: Vec<_> =
-                        locks.leases().map(|(lease, _)| self.lose_if_denied(lease)).collect();
-                    join_all(renewals).await;
-                }
-                Err(error)
-            }
-        }
-    }
-
-    /// The check also fails for a lease that is still held, if the transaction is older than the lease or is in another
-    /// database. Only the store knows the difference.
-    async fn lose_if_denied(&self, lease: &Lease) {
-        let renew = || self.keeper.manager.store.renew(&lease.key, &lease.owner, lease.options.ttl);
-        if let Ok(false) = send_with_retries(renew).await {
-            lease.lose(LostReason::NotOwner);
-        }
-    }
-}
-
-/// A transaction that has passed its check.
-struct Checked<'a, T> {
-    transaction: T,
-    /// The locks and the server's run, unless the transaction may be a savepoint, which stays open after its commit.
-    top_level: Option<(CheckedLocks<'a>, ServerRun)>,
-}
-
-impl<T: SqlTransaction> Checked<'_, T> {
-    async fn commit(self) -> Result<(), T::Error> {
-        self.transaction.commit().await?;
-        if let Some((locks, run)) = self.top_level {
-            locks.add_commit(&run, false);
-        }
-        Ok(())
-    }
-}
-
-/// Decides which records take `value`, and returns its JSON if any record does.
-///
-/// The caller has chosen `value` for the first record. Another record only takes a value of the function's result type,
-/// because `()` would be replayed as `None`, for example.
-#[cfg(feature = "replay")]
-fn assign_result<V: CommitValue>(records: &mut [Record], value: &V) -> Option<String> {
-    let mut result = None;
-    for (place, record) in records.iter_mut().enumerate() {
-        let replay = record.lease.ticket.as_ref().and_then(|state| state.replay.get());
-        let replay = replay.filter(|replay| place == 0 || replay.value_type == std::any::type_name::<V>());
-        let json = replay.and_then(|replay| value.to_json(replay.max_bytes));
-        record.takes_result = json.is_some();
-        result = result.or(json);
-    }
-    result
-}
-
-/// Returns what `distlock.done` has stored in a record with `replay`.
-#[cfg(feature = "replay")]
-fn payload(record: &Record, json: Option<&str>) -> Option<String> {
-    let fingerprint = &record.lease.ticket.as_ref()?.replay.get()?.fingerprint;
-    Some(match json.filter(|_| record.takes_result) {
-        Some(json) => format!("{fingerprint}\n{json}"),
-        None => fingerprint.clone(),
-    })
-}
-
-#[cfg(not(feature = "replay"))]
-fn assign_result<V: CommitValue>(_: &mut [Record], value: &V) -> Option<String> {
-    value.to_json(0)
-}
-
-#[cfg(not(feature = "replay"))]
-fn payload(_: &Record, _: Option<&str>) -> Option<String> {
-    None
-}
-
-/// Escapes all characters beyond ASCII, so that a database in any encoding accepts the JSON as `text`. Such characters
-/// only occur inside strings.
-fn to_ascii(json: &str) -> String {
-    json.encode_utf16().fold(String::with_capacity(json.len()), |mut ascii, unit| {
-        match u8::try_from(unit) {
-            Ok(byte) if byte.is_ascii() => ascii.push(byte.into()),
-            // Writing to a `String` cannot fail.
-            _ => _ = write!(ascii, "\\u{unit:04x}"),
-        }
-        ascii
-    })
 }

@@ -1,113 +1,58 @@
-//! Finishes a `once` whose work is in the database that holds the locks.
-//!
-//! Such work can be rolled back, or lost in a crash or a failover, while its lease survives. A record from the library
-//! would then hide the loss from every retry. So the library only creates a record if it has no reason for doubt.
+//! The completion records that a transaction stores together with its work.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
-use tokio::time::Instant;
+use super::commit_value::CommitValue;
+use crate::engine::lease::{Lease, Progress};
 
-use crate::{
-    engine::lease::{Lease, Progress, TicketState},
-    guard::{LockGuard, combined_release::CombinedRelease},
-    store::{
-        Store,
-        grant::{Created, RecordState},
-        retry::send_with_retries,
-    },
-    telemetry::events,
-    types::error::{LockError, StoreError, StoreErrorKind},
-};
+/// A completion record for `distlock.done` to store.
+pub(super) struct Record {
+    pub(super) lease: Arc<Lease>,
+    /// Whether the record holds the result that `distlock.done` gets.
+    pub(super) takes_result: bool,
+}
 
-impl LockGuard {
-    /// Stores the record of committed work, if the server's run still starts with `expected_run`.
-    pub(in crate::guard) async fn record_during(
-        &self,
-        state: &TicketState,
-        expected_run: &str,
-        window: Duration,
-        result: &str,
-    ) -> Result<(), LockError> {
-        let lease @ Lease { key, owner, options, .. } = &*self.lease;
-        lease.check()?;
-        let send = |_: &dyn Store| {
-            Arc::clone(&state.grant.database).create_record(
-                key,
-                owner,
-                options.ttl,
-                window,
-                result,
-                expected_run.into(),
-            )
-        };
-        let created = self.retry_until(Some(Instant::now() + options.ttl), send).await;
-        match created.map_err(|error| error.for_key(key.name()))? {
-            Created::Yes | Created::InTransaction => Ok(()),
-            Created::BeforeCommit => {
-                events::recorded_before_commit(key);
-                Ok(())
-            }
-            Created::NotOwner => self.find_own_record(false).await,
-            Created::Restarted => {
-                let detail = "the server has restarted or changed since the work was committed, so the commit may be \
-                              lost; use `commit_done` to store the record together with the work";
-                Err(StoreError::new(StoreErrorKind::Refused, detail).for_key(key.name()))
-            }
-        }
-    }
-
-    /// Verifies the record that the user's transaction was to commit, and updates it if the function has returned
-    /// another `result` than it has committed.
-    ///
-    /// The transaction has already decided the outcome, so nothing here fails the call, and nothing waits for a server
-    /// that is down.
-    pub(in crate::guard) async fn verify_record(
-        &self,
-        state: &TicketState,
-        progress: &Progress,
-        result: &str,
-    ) {
-        let lease @ Lease { key, owner, .. } = &*self.lease;
-        // Without `replay`, the result is empty and there is nothing to compare.
-        let correction = Some(result).filter(|result| !result.is_empty()).filter(|&result| match progress {
-            Progress::Unseen => true,
-            // The function has not seen its commit succeed, so it may have returned a fallback value.
-            Progress::InDoubt => false,
-            Progress::Committed { payload } => payload.as_deref() != Some(result),
-        });
-        let release = CombinedRelease::begin(self, lease.check().is_ok());
-        let send = || {
-            let database = Arc::clone(&state.grant.database);
-            release.watch(database.correct_record(key, owner, correction, release.is_allowed))
-        };
-        let corrected = match send_with_retries(send).await {
-            Ok(corrected) => corrected,
-            Err(error) => return events::record_not_verified(key, &error),
-        };
-        if corrected.is_released || release.may_have_happened() {
-            self.on_released_by_completion();
-        }
-        match corrected.record {
-            RecordState::Committed => {
-                if corrected.replaced.is_some_and(|committed| !is_same_result(&committed, result)) {
-                    events::result_differs_from_commit(key);
-                }
-            }
-            // This is `commit_done` on a savepoint, which leaves the work and its record to the caller.
-            RecordState::InTransaction if matches!(progress, Progress::Committed { .. }) => {}
-            RecordState::InTransaction | RecordState::Missing => events::success_without_record(key),
+impl Record {
+    pub(super) fn leave_to_transaction(&self, progress: Progress) {
+        if let Some(state) = &self.lease.ticket {
+            state.leave_record_to_transaction(progress);
         }
     }
 }
 
-/// Compares two payloads by their values, because the user's JSON may be formatted differently from serde's.
+/// Decides which records take `value`, and returns its JSON if any record does.
+///
+/// The caller has chosen `value` for the first record. Another record only takes a value of the function's result type,
+/// because `()` would be replayed as `None`, for example.
 #[cfg(feature = "replay")]
-fn is_same_result(one: &str, other: &str) -> bool {
-    let value = |payload: &str| serde_json::from_str::<serde_json::Value>(payload.split_once('\n')?.1).ok();
-    value(one) == value(other)
+pub(super) fn assign_result<V: CommitValue>(records: &mut [Record], value: &V) -> Option<String> {
+    let mut result = None;
+    for (place, record) in records.iter_mut().enumerate() {
+        let replay = record.lease.ticket.as_ref().and_then(|state| state.replay.get());
+        let replay = replay.filter(|replay| place == 0 || replay.value_type == std::any::type_name::<V>());
+        let json = replay.and_then(|replay| value.to_json(replay.max_bytes));
+        record.takes_result = json.is_some();
+        result = result.or(json);
+    }
+    result
+}
+
+/// Returns what `distlock.done` has stored in a record with `replay`.
+#[cfg(feature = "replay")]
+pub(super) fn payload(record: &Record, json: Option<&str>) -> Option<String> {
+    let fingerprint = &record.lease.ticket.as_ref()?.replay.get()?.fingerprint;
+    Some(match json.filter(|_| record.takes_result) {
+        Some(json) => format!("{fingerprint}\n{json}"),
+        None => fingerprint.clone(),
+    })
 }
 
 #[cfg(not(feature = "replay"))]
-fn is_same_result(one: &str, other: &str) -> bool {
-    one == other
+pub(super) fn assign_result<V: CommitValue>(_: &mut [Record], value: &V) -> Option<String> {
+    value.to_json(0)
+}
+
+#[cfg(not(feature = "replay"))]
+pub(super) fn payload(_: &Record, _: Option<&str>) -> Option<String> {
+    None
 }

@@ -3,7 +3,7 @@
 
 use std::fmt::Write;
 
-use super::checked::{CheckedLocks, Record};
+use super::{checked_locks::CheckedLocks, record::Record};
 use crate::{
     engine::lease::{Lease, Progress, Relation},
     guard::LockGuard,
@@ -50,7 +50,7 @@ impl LockGuard {
     pub fn ticket(&self) -> String {
         let Some(locks) = CheckedLocks::of(self) else { return ANOTHER_STORE.to_owned() };
         let locks = locks.with_call_chain();
-        locks.add_unseen_commit();
+        locks.tie_onces_to_unseen_commit();
         locks.ticket(&[])
     }
 
@@ -87,7 +87,7 @@ impl LockGuard {
             record.takes_result = place == 0;
             record.leave_to_transaction(Progress::Unseen);
         }
-        locks.add_unseen_commit();
+        locks.tie_onces_to_unseen_commit();
         locks.ticket(&records)
     }
 }

@@ -2,10 +2,10 @@
 
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
+use super::record::Record;
 use crate::{
-    engine::lease::{Lease, Progress, Recorder, Relation, TicketState},
+    engine::lease::{Commits, Lease, Progress, Recorder, Relation, TicketState},
     guard::{LockGuard, call_chain},
-    store::grant::ServerRun,
 };
 
 /// A guard, and the other leases of its manager that a commit through the guard runs under.
@@ -13,21 +13,6 @@ pub(super) struct CheckedLocks<'a> {
     guard: &'a LockGuard,
     state: &'a TicketState,
     others: Vec<(Arc<Lease>, Relation)>,
-}
-
-/// A completion record for `distlock.done` to store.
-pub(super) struct Record {
-    pub(super) lease: Arc<Lease>,
-    /// Whether the record holds the result that `distlock.done` gets.
-    pub(super) takes_result: bool,
-}
-
-impl Record {
-    pub(super) fn leave_to_transaction(&self, progress: Progress) {
-        if let Some(state) = &self.lease.ticket {
-            state.leave_record_to_transaction(progress);
-        }
-    }
 }
 
 impl<'a> CheckedLocks<'a> {
@@ -75,7 +60,7 @@ impl<'a> CheckedLocks<'a> {
     /// that has no guard to commit it with.
     pub(super) fn records(&self) -> Vec<Record> {
         let has_guard =
-            |lease: &Lease| lease.ticket.as_ref().is_some_and(|state| state.is_named.load(Relaxed));
+            |lease: &Lease| lease.ticket.as_ref().is_some_and(|state| state.has_guard_variable.load(Relaxed));
         let others = self.function_onces().skip(1).filter(|lease| !has_guard(lease));
         let leases = self.first_once().into_iter().chain(others);
         leases.map(|lease| Record { lease: Arc::clone(lease), takes_result: false }).collect()
@@ -88,19 +73,18 @@ impl<'a> CheckedLocks<'a> {
         others.any(|state| matches!(state.recorder(), Recorder::Transaction(Progress::InDoubt)))
     }
 
-    /// Ties every `once` around the commit, also across `detach`, to the run of the server that commits the work.
-    pub(super) fn add_commit(&self, run: &ServerRun, may_be_open: bool) {
-        let needs_for_now = if may_be_open { run.until_restart() } else { run.until_commit_is_lost() };
+    /// Makes the record of every `once` around the commit depend on that commit, also across `detach`.
+    pub(super) fn tie_onces_to(&self, commit: &Commits) {
         let leases = self.guard.leases().chain(self.others.iter().map(|(lease, _)| &**lease));
         let onces = leases.filter(|lease| lease.options.once.is_some());
         for state in onces.filter_map(|lease| lease.ticket.as_ref()) {
-            state.add_commit(run.until_commit_is_lost(), needs_for_now);
+            state.depend_on(commit);
         }
     }
 
-    /// Like [`add_commit`](Self::add_commit) for a ticket, which cannot query its transaction. The manager's session
+    /// Like [`tie_onces_to`](Self::tie_onces_to) for a ticket, which cannot query its transaction. The manager's session
     /// stands in for it. If the server has restarted unnoticed, this errs towards storing no record.
-    pub(super) fn add_unseen_commit(&self) {
-        self.add_commit(&self.state.grant.database.latest_run(), true);
+    pub(super) fn tie_onces_to_unseen_commit(&self) {
+        self.tie_onces_to(&Commits::possibly_open(&self.state.grant.database.latest_run()));
     }
 }
