@@ -30,11 +30,15 @@ async fn a_healthy_server_has_no_problem_and_is_not_changed() {
 }
 
 #[tokio::test]
-async fn a_pooler_is_reported_because_waiters_poll() {
+async fn a_pooler_is_reported_because_waiters_poll_and_its_pool_can_fill_up() {
     let server = trusting_server(&["fsync=on"]);
     let pooler = PgBouncer::start(&server, 1);
     for url in [pooler.url(), server.url() + "?pgbouncer=true"] {
-        assert_eq!(problems(&diagnose(&url).await), [(CheckSubject::Waiters, CheckState::Weak)], "{url}");
+        let report = diagnose(&url).await;
+        assert_eq!(problems(&report), [(CheckSubject::Waiters, CheckState::Weak)], "{url}");
+        let finding = &report.check(CheckSubject::Waiters).unwrap().finding;
+        assert_mentions(finding, "waiters poll");
+        assert_mentions(finding, "inside open transactions");
     }
 }
 

@@ -1,19 +1,141 @@
-//! Poolers other than `PgBouncer`, as mocks of their rules.
+//! A real `PgBouncer` whose pool is full, and other poolers as mocks of their rules.
 
-use std::sync::{
-    Arc, Mutex,
-    atomic::{AtomicU32, Ordering},
+use std::{
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU32, Ordering},
+    },
+    time::Duration,
 };
 
-use distlock::StoreErrorKind;
-use test_support::PostgresServer;
-use tokio::io::{self, AsyncReadExt, AsyncWriteExt};
+use distlock::{LockError, LockManager, StoreErrorKind};
+use futures_util::future::join_all;
+use test_support::{PgBouncer, PostgresServer};
+use tokio::{
+    io::{self, AsyncReadExt, AsyncWriteExt},
+    sync::watch,
+};
+use tokio_postgres::{Client, NoTls};
 
 use super::{
-    SOON, connect, connect_error, kind,
+    SOON, assert_mentions, connect, connect_error, kind,
     mocks::{accept_login, dial, forward, listen, read_body, read_startup, send_error, with_length},
     patient,
 };
+
+const POOL_SIZE: usize = 4;
+const CLIENTS: usize = 2 * POOL_SIZE;
+
+/// Opens a transaction, which occupies one of the pooler's server connections.
+async fn begin(pooler: &PgBouncer) -> Client {
+    let (client, connection) = tokio_postgres::connect(&pooler.url(), NoTls).await.unwrap();
+    tokio::spawn(connection);
+    client.batch_execute("BEGIN").await.unwrap();
+    client
+}
+
+/// Runs the manual's `close_month` once for each client, with a separate key, and returns the errors.
+///
+/// No client requests its lock before the transactions have filled the pool.
+async fn close_month(server: &PostgresServer, pooler: &PgBouncer, locks: &LockManager) -> Vec<LockError> {
+    server.execute("CREATE TABLE statements (account bigint)").await;
+    let begun = watch::Sender::new(0);
+    let calls = (0..CLIENTS).map(async |id| {
+        let transaction = begin(pooler).await;
+        begun.send_modify(|count| *count += 1);
+        begun.subscribe().wait_for(|count| *count >= POOL_SIZE).await.unwrap();
+
+        let lock = locks.lock(format!("account:{id}")).acquire().await?;
+        let ticket = lock.ticket();
+        let work = format!("SELECT distlock.check($t${ticket}$t$); INSERT INTO statements VALUES ({id})");
+        transaction.batch_execute(&work).await.unwrap();
+        lock.release().await?;
+        transaction.batch_execute("COMMIT").await.unwrap();
+        Ok(())
+    });
+    join_all(calls).await.into_iter().filter_map(Result::err).collect()
+}
+
+async fn assert_every_client_commits(server: &PostgresServer, pooler: &PgBouncer, manager_url: &str) {
+    let errors = close_month(server, pooler, &connect(manager_url).await).await;
+    assert!(errors.is_empty(), "{errors:?}");
+    let accounts: i64 = server.value("SELECT count(DISTINCT account) FROM statements").await;
+    assert_eq!(usize::try_from(accounts), Ok(CLIENTS));
+}
+
+/// Returns a connected manager whose timeouts are short enough to wait for.
+async fn impatient_manager(url: &str) -> LockManager {
+    // Creating the schema can take longer than those timeouts.
+    connect(url).await.shutdown().await;
+    let timeout = Duration::from_secs(2);
+    let locks = LockManager::builder().url(url).connect_timeout(timeout).response_timeout(timeout);
+    let locks = locks.build().unwrap();
+    locks.lock("first").wait(SOON).run(async {}).await.unwrap();
+    locks
+}
+
+/// Returns the errors of two calls that get no response. The first closes the connection, so the second has to connect.
+async fn response_and_connect_timeouts(locks: &LockManager) -> [LockError; 2] {
+    let response = locks.lock("order:1").acquire().await.unwrap_err();
+    assert_eq!(kind(&response), StoreErrorKind::TimedOut, "{response}");
+    let connect = locks.lock("order:2").acquire().await.unwrap_err();
+    assert_eq!(kind(&connect), StoreErrorKind::Unreachable, "{connect}");
+    assert_mentions(&connect, "timed out connecting");
+    [response, connect]
+}
+
+#[track_caller]
+fn assert_names_the_full_pool(error: &LockError) {
+    assert_mentions(error, "pool is full");
+    assert_mentions(error, "inside open transactions, give the manager a direct URL or a separate pool");
+}
+
+#[tokio::test]
+async fn locks_inside_transactions_that_fill_the_pool_work_with_a_direct_url() {
+    let server = PostgresServer::start();
+    let pooler = PgBouncer::start(&server, POOL_SIZE);
+    assert_every_client_commits(&server, &pooler, &server.url()).await;
+}
+
+#[tokio::test]
+async fn locks_inside_transactions_that_fill_the_pool_work_with_a_separate_pool() {
+    let server = PostgresServer::start();
+    let pooler = PgBouncer::start(&server, POOL_SIZE);
+    assert_every_client_commits(&server, &pooler, &pooler.separate_pool_url()).await;
+}
+
+#[tokio::test]
+async fn locks_inside_transactions_that_fill_the_managers_pool_fail_with_the_cause() {
+    let server = PostgresServer::start();
+    let pooler = PgBouncer::start(&server, POOL_SIZE);
+    let errors = close_month(&server, &pooler, &impatient_manager(&pooler.url()).await).await;
+    assert!(!errors.is_empty());
+    errors.iter().for_each(assert_names_the_full_pool);
+}
+
+#[tokio::test]
+async fn both_timeouts_name_a_full_pool_and_the_manager_recovers() {
+    let server = PostgresServer::start();
+    let pooler = PgBouncer::start(&server, 1);
+    let locks = impatient_manager(&pooler.url()).await;
+    let transaction = begin(&pooler).await;
+    response_and_connect_timeouts(&locks).await.iter().for_each(assert_names_the_full_pool);
+
+    transaction.batch_execute("COMMIT").await.unwrap();
+    locks.lock("order:3").wait(SOON).run(async {}).await.unwrap();
+}
+
+#[tokio::test]
+async fn neither_timeout_blames_a_pool_on_a_direct_connection() {
+    let server = PostgresServer::start();
+    let locks = impatient_manager(&server.url()).await;
+    server.pause();
+    let errors = response_and_connect_timeouts(&locks).await;
+    server.resume();
+    for error in errors {
+        assert!(!error.to_string().contains("pool"), "{error}");
+    }
+}
 
 /// Starts a pooler that rejects the first three logins, as Supavisor does while it is full, and returns its URL.
 async fn briefly_full_pooler(server: &PostgresServer) -> String {

@@ -130,6 +130,20 @@ async fn run_excludes_other_runs_directly_and_through_a_pooler() {
 }
 
 #[tokio::test]
+async fn doctor_warns_of_locks_inside_transactions_only_behind_a_pooler() {
+    let server = PostgresServer::start();
+    let pooler = PgBouncer::start(&server, 1);
+    for (url, state, has_warning) in [(server.url(), "ok", false), (pooler.url(), "weak", true)] {
+        let (status, report) = report(&url).await;
+        let checks = report["checks"].as_array().unwrap();
+        let waiters = checks.iter().find(|row| row["check"] == "waiters").unwrap();
+        assert_eq!((status, waiters["state"].as_str()), (0, Some(state)), "{report}");
+        let finding = waiters["finding"].as_str().unwrap();
+        assert_eq!(finding.contains("a direct URL or a separate pool"), has_warning, "{finding}");
+    }
+}
+
+#[tokio::test]
 async fn run_passes_rising_fencing_tokens() {
     let server = PostgresServer::start();
     let mut tokens = Vec::new();

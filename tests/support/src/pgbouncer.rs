@@ -62,6 +62,7 @@ impl PgBouncer {
         let settings = format!(
             "[databases]\n\
              postgres = host=127.0.0.1 port={server_port} user=postgres\n\
+             separate = host=127.0.0.1 port={server_port} user=postgres dbname=postgres pool_size=1\n\
              [pgbouncer]\n\
              listen_addr = 127.0.0.1\n\
              listen_port = {port}\n\
@@ -103,6 +104,11 @@ impl PgBouncer {
     /// Returns `postgres://postgres@127.0.0.1:port/postgres`.
     pub fn url(&self) -> String {
         PostgresServer::url_at(self.port)
+    }
+
+    /// Returns the URL of a second pool for the same database, which has one server connection.
+    pub fn separate_pool_url(&self) -> String {
+        format!("postgres://postgres@127.0.0.1:{}/separate", self.port)
     }
 }
 

@@ -183,7 +183,9 @@ async fn waiters(connection: &Connection, session: &Session, config: &Config) ->
     if !session.is_direct {
         return check(
             CheckState::Weak,
-            "waiters poll, because the connection goes through a pooler; connect directly to avoid that",
+            "waiters poll, because the connection goes through a pooler; connect directly to avoid that. Locks \
+             inside open transactions also time out when the pool is full, unless the manager has a direct URL or a \
+             separate pool",
         );
     }
     match in_time(config, trials::notifications(connection)).await {

@@ -122,6 +122,28 @@ pub(super) fn connect_timed_out(timeout: Duration) -> StoreError {
     )
 }
 
+/// Transactions that wait for a lock can occupy a pooler's whole pool, so that no grant gets a server connection.
+const SEPARATE_POOL_ADVICE: &str =
+    "if you take locks inside open transactions, give the manager a direct URL or a separate pool";
+
+/// A pooler accepts a login even if its pool is full, and only delays the queries. It takes a query to detect a pooler,
+/// so this message also has to fit a direct connection.
+pub(super) fn setup_timed_out(timeout: Duration) -> StoreError {
+    let detail = format!(
+        "timed out connecting after {timeout:?}; the server is stalled, or is behind a pooler whose pool is full; \
+         {SEPARATE_POOL_ADVICE}"
+    );
+    StoreError::new(Unreachable, detail)
+}
+
+pub(super) fn timed_out_behind_pooler() -> StoreError {
+    let detail = format!(
+        "the server did not respond within the timeout, possibly because the pooler's pool is full; \
+         {SEPARATE_POOL_ADVICE}"
+    );
+    StoreError::new(StoreErrorKind::TimedOut, detail)
+}
+
 pub(super) fn closed() -> StoreError {
     StoreError::new(Unreachable, "the task that owns the connection has stopped")
 }

@@ -60,6 +60,7 @@ impl Connection {
                     within_connect_timeout(config, Self::to_host(config, host, channel, waiters)).await?;
                 let read = async |connection: &mut Self| connection.session(config, channel).await;
                 let session = connection.set_up(config, start, read).await?;
+                connection.is_direct = session.is_direct;
                 if session.is_read_only { Err(errors::read_only()) } else { Ok((connection, session)) }
             };
             match (attempt.await, host.address()) {

@@ -49,6 +49,8 @@ pub(super) struct Connection {
     host: Host,
     pub(super) version: String,
     pub(super) encryption: Encryption,
+    /// Whether the server has confirmed that there is no pooler in between. It is `false` until the first response.
+    is_direct: bool,
     pub(super) is_listening: bool,
     /// Why `LISTEN` has failed.
     pub(super) listen_error: Option<StoreError>,
@@ -98,9 +100,15 @@ impl Connection {
             timeout(config.connect_timeout.saturating_sub(start.elapsed()), Box::pin(step(self))).await
         else {
             self.cancel(config).await;
-            return Err(errors::connect_timed_out(config.connect_timeout));
+            let error = if self.is_direct { errors::connect_timed_out } else { errors::setup_timed_out };
+            return Err(error(config.connect_timeout));
         };
         result
+    }
+
+    /// Returns the error for a statement that got no response within the response timeout.
+    pub(super) fn timeout_error(&self) -> StoreError {
+        if self.is_direct { StoreError::timed_out() } else { errors::timed_out_behind_pooler() }
     }
 
     /// Locks work without notifications, so only a broken connection is an error.
@@ -187,6 +195,7 @@ impl Connection {
             host: host.clone(),
             version,
             encryption: Encryption::None,
+            is_direct: false,
             is_listening: false,
             listen_error: None,
             has_schema: false,
