@@ -4,8 +4,9 @@
 //! [`database`] loses commits in crashes and asynchronous failovers. At the end, the clients retry every key, and
 //! the [`judge`] verifies that their receipts and the rows match one to one.
 //!
-//! `service.rs` is a variant of the example that also credits an account, under a callee's lock or in a caller's
-//! transaction. Its [`network`] stalls at a `COMMIT`, and the judge also compares each balance with the rows.
+//! `service.rs` is a variant of the example that also credits an account, under a callee's lock, in a caller's
+//! transaction, or under two guards. Its [`network`] stalls at a `COMMIT`, and the judge also compares each balance with
+//! the rows.
 //!
 //! The seed determines the faults and the clients' choices, but not the operating system's timing. To repeat a
 //! schedule, set `DISTLOCK_SOAK_SEED`:
@@ -97,6 +98,11 @@ async fn balances_and_rows_match_in_a_callers_transaction() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn balances_and_rows_match_under_two_guards() {
+    run_short(Form::TwoGuards, ACCOUNT_FAULTS).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 #[ignore = "long"]
 async fn long_soak_without_the_layer() {
     run_long(Setup { form: Form::Example, has_pooler: false }).await;
@@ -130,6 +136,12 @@ async fn long_soak_under_a_callees_lock() {
 #[ignore = "long"]
 async fn long_soak_in_a_callers_transaction() {
     run_long(Setup { form: Form::CallersTransaction, has_pooler: false }).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "long"]
+async fn long_soak_under_two_guards() {
+    run_long(Setup { form: Form::TwoGuards, has_pooler: false }).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

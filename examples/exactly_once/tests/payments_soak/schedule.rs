@@ -37,11 +37,13 @@ pub(crate) enum Form {
     CalleesLock,
     /// `service.rs`, where a callee locks the account and calls `check` in the payment's transaction.
     CallersTransaction,
+    /// `service.rs`, where the payment commits in `account.run(payment.run(..))`.
+    TwoGuards,
 }
 
 impl Form {
     fn has_accounts(self) -> bool {
-        matches!(self, Self::CalleesLock | Self::CallersTransaction)
+        matches!(self, Self::CalleesLock | Self::CallersTransaction | Self::TwoGuards)
     }
 
     fn start_instance(self, network: &Network) -> Instance {
@@ -53,7 +55,7 @@ impl Form {
             Self::ExampleWithLayer => {
                 Instance::start(&[pool, manager, ("IDEMPOTENCY_LAYER", "1".to_owned())])
             }
-            Self::CalleesLock | Self::CallersTransaction => Instance::start_program(
+            Self::CalleesLock | Self::CallersTransaction | Self::TwoGuards => Instance::start_program(
                 env!("CARGO_BIN_EXE_payments_soak_service"),
                 &[pool, manager, ("FORM", format!("{self:?}"))],
             ),

@@ -3,7 +3,7 @@
 //! This is a separate program, so that the example stays short. It reads the example's environment variables, and `FORM`
 //! selects where the account's lock is taken. The soak creates the tables.
 
-use std::{env, error::Error};
+use std::{env, error::Error, time::Duration};
 
 use axum::{
     Json, Router,
@@ -16,12 +16,14 @@ use distlock::{LockError, LockGuard, LockManager, distributed_lock};
 use serde::{Deserialize, Serialize};
 use sqlx::{PgPool, PgTransaction};
 
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 enum Form {
     /// The payment passes its guard to a locked function, which commits.
     CalleesLock,
     /// The payment passes its transaction to a locked function, and commits after that function has returned.
     CallersTransaction,
+    /// The payment acquires a guard for the account, and runs under both guards.
+    TwoGuards(LockManager),
 }
 
 #[derive(Deserialize)]
@@ -64,11 +66,27 @@ async fn pay(pool: PgPool, form: Form, payment: Payment) -> Result<Receipt, ApiE
             let receipt = insert(&mut transaction, account, &payment).await?;
             Ok(lock.commit_done(transaction, receipt).await?)
         }
+        Form::TwoGuards(locks) => {
+            let request = locks.lock(format!("account:{account}"));
+            let account_lock = request.wait(Duration::from_secs(10)).acquire().await?;
+            // The inner `run` is created before the outer one is polled, and its commit must still check the account.
+            account_lock.run(lock.run(write_and_commit(&pool, lock, account, &payment))).await??
+        }
     }
 }
 
 #[distributed_lock(key = "account:{account}", wait = "10s")]
 async fn credit_and_commit(
+    pool: &PgPool,
+    lock: &LockGuard,
+    account: i64,
+    payment: &Payment,
+) -> Result<Receipt, ApiError> {
+    write_and_commit(pool, lock, account, payment).await
+}
+
+/// Commits with the payment's guard. The caller must hold the account's lock.
+async fn write_and_commit(
     pool: &PgPool,
     lock: &LockGuard,
     account: i64,
@@ -142,12 +160,14 @@ impl IntoResponse for ApiError {
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
+    let locks = LockManager::connect(&env::var("LOCKS_URL")?).await?;
     let form = match env::var("FORM")?.as_str() {
         "CalleesLock" => Form::CalleesLock,
         "CallersTransaction" => Form::CallersTransaction,
+        "TwoGuards" => Form::TwoGuards(locks.clone()),
         other => return Err(format!("unknown FORM `{other}`").into()),
     };
-    distlock::set_default(LockManager::connect(&env::var("LOCKS_URL")?).await?);
+    distlock::set_default(locks);
     let pool = PgPool::connect(&env::var("DATABASE_URL")?).await?;
     let router = Router::new().route("/payments", post(create_payment)).with_state((pool, form));
     let listener = tokio::net::TcpListener::bind(("127.0.0.1", env::var("PORT")?.parse::<u16>()?)).await?;
