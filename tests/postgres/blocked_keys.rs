@@ -95,18 +95,36 @@ async fn a_call_for_a_key_that_stays_blocked_fails_with_the_cause() {
     lock.renew().await.unwrap();
 }
 
+/// Takes the locks that another process's batch holds until it has committed, for the keys `stuck:1` to `stuck:{count}`.
+async fn block_keys(db: &Database, count: usize) {
+    db.execute(&format!(
+        "SELECT pg_advisory_lock(1684824939, get_byte(id, 0) * 256 + get_byte(id, 1))
+        FROM generate_series(1, {count}) AS n, sha256(('shop:stuck:' || n)::bytea) AS id"
+    ))
+    .await;
+}
+
+/// Runs `work` while callers keep retrying the keys of [`block_keys`].
+async fn while_callers_retry<T>(locks: &LockManager, stuck_keys: usize, work: impl Future<Output = T>) -> T {
+    let retry = async |n| {
+        loop {
+            locks.lock(format!("stuck:{n}")).run(async {}).await.unwrap_err();
+        }
+    };
+    tokio::select! {
+        biased;
+        _ = join_all((1..=stuck_keys).map(retry)), if stuck_keys > 0 => unreachable!(),
+        output = work => output,
+    }
+}
+
 /// If a retry waited for each of these keys, it would exceed the response timeout, and fail every key.
 #[tokio::test]
 async fn many_keys_behind_a_stuck_commit_fail_no_other_key() {
     let db = Database::start().await;
     let store = PostgresStore::open(&format!("{}?response_timeout=4s", db.server.url())).unwrap();
     let holder = hold(&store, "held").await;
-    // These are the locks that another process's batch holds until it has committed.
-    db.execute(
-        "SELECT pg_advisory_lock(1684824939, get_byte(id, 0) * 256 + get_byte(id, 1))
-        FROM generate_series(1, 64) AS n, sha256(('shop:stuck:' || n)::bytea) AS id",
-    )
-    .await;
+    block_keys(&db, 64).await;
 
     let acquire = |n| store.acquire(&key(&format!("stuck:{n}")), &OwnerToken::random(), LONG, false);
     let mut stuck = join_all((1..=64).map(acquire));
@@ -122,6 +140,37 @@ async fn many_keys_behind_a_stuck_commit_fail_no_other_key() {
     for error in results.into_iter().map(Result::unwrap_err) {
         assert!(error.to_string().contains("another transaction has locked"), "{error}");
     }
+}
+
+/// Makes 25 calls a second for one key, which keep it locked for a quarter of the time. Returns how many have failed.
+async fn count_failures_on_a_hot_key(locks: &LockManager, calls: u32) -> usize {
+    let call = async |n| {
+        sleep(n * Duration::from_millis(40)).await;
+        let work = async { sleep(Duration::from_millis(10)).await };
+        locks.lock("hot").wait(Duration::from_secs(5)).run(work).await
+    };
+    join_all((0..calls).map(call)).await.into_iter().filter(Result::is_err).count()
+}
+
+/// The hot key falls behind if the connection spends most of its time on the stuck keys.
+async fn assert_that_stuck_keys_fail_no_call_for_a_hot_key(stuck_keys: usize) {
+    let db = Database::start().await;
+    let locks = builder(&db.server.url()).response_timeout(Duration::from_secs(5)).connect().await.unwrap();
+    block_keys(&db, stuck_keys).await;
+    assert_eq!(while_callers_retry(&locks, stuck_keys, count_failures_on_a_hot_key(&locks, 250)).await, 0);
+
+    db.execute("SELECT pg_advisory_unlock_all()").await;
+    locks.lock("stuck:1").wait(SOON).run(async {}).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_stuck_key_with_a_caller_that_retries_fails_no_call_for_a_hot_key() {
+    assert_that_stuck_keys_fail_no_call_for_a_hot_key(1).await;
+}
+
+#[tokio::test]
+async fn many_stuck_keys_with_callers_that_retry_fail_no_call_for_a_hot_key() {
+    assert_that_stuck_keys_fail_no_call_for_a_hot_key(64).await;
 }
 
 /// Makes the commit of each grant take 5 ms, and stall while the fixture's connection holds the advisory lock 7.
@@ -169,4 +218,37 @@ async fn no_manager_starves_on_a_busy_reader_key() {
 async fn no_manager_starves_on_a_busy_semaphore() {
     assert_that_no_manager_starves(async |locks| locks.lock("busy").permits(20).run(async {}).await.unwrap())
         .await;
+}
+
+#[tokio::test]
+async fn a_manager_with_stuck_keys_does_not_starve_on_a_busy_key() {
+    let db = Database::start().await;
+    let others = join_all((0..5).map(|_| db.manager())).await;
+    db.execute(&SLOW_GRANTS.replace("0.005", "0.025")).await;
+    block_keys(&db, 64).await;
+    let call = async |locks: &LockManager| locks.lock("busy").shared().run(async {}).await.unwrap();
+    let other_calls = Cell::new(0);
+    let repeat = async |locks| {
+        loop {
+            call(locks).await;
+            other_calls.set(other_calls.get() + 1);
+        }
+    };
+    let own_calls = async {
+        // The first call can take a while, because the manager has yet to find out that this key is not stuck.
+        call(&db.locks).await;
+        other_calls.set(0);
+        let mut calls = 0;
+        while other_calls.get() < 200 {
+            call(&db.locks).await;
+            calls += 1;
+        }
+        calls
+    };
+    let calls = tokio::select! {
+        biased;
+        _ = join_all(others.iter().map(repeat)) => unreachable!(),
+        calls = while_callers_retry(&db.locks, 64, own_calls) => calls,
+    };
+    assert!(calls >= 8, "{calls} calls, while each of the other managers made about 40");
 }

@@ -6,8 +6,7 @@
 //!   it.
 //! - All other operations keep their order.
 //! - An operation that the server could not run, because another transaction has locked its key, steps aside. The later
-//!   operations for that key line up behind it, and all other keys carry on. Each retry waits on the server for one of the
-//!   blocked keys, which [`choose_awaited_key`] picks.
+//!   operations for that key line up behind it, and all other keys carry on. [`Turns`] chooses the keys of each retry.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -17,6 +16,7 @@ use super::{
     errors,
     operation::{Action, KeyId, Operation},
     reply::Reply,
+    turns::Turns,
 };
 use crate::{types::error::StoreError, util::backoff::Backoff};
 
@@ -36,14 +36,16 @@ pub(super) struct Job {
     pub(super) operation: Operation,
     reply: oneshot::Sender<Result<Reply, StoreError>>,
     /// When the job started to wait for the server.
-    since: Instant,
+    pub(super) since: Instant,
     /// Whether the latest attempt got the key's slot, and then met a locked row.
     pub(super) has_locked_rows: bool,
-    /// How many batches have waited for the key's slot on behalf of this job.
-    slot_waits: u32,
 }
 
 impl Job {
+    pub(super) fn new((operation, reply): Request, now: Instant) -> Self {
+        Self { operation, reply, since: now, has_locked_rows: false }
+    }
+
     pub(super) fn finish(self, reply: Result<Reply, StoreError>) {
         // A caller that is gone needs no reply.
         let _ = self.reply.send(reply);
@@ -67,6 +69,9 @@ pub(super) struct Backlog {
     /// When the blocked operations are sent again.
     retry_at: Instant,
     blocked_backoff: Backoff,
+    turns: Turns,
+    /// The key for whose slot the latest batch waits, if that batch is a retry.
+    awaited_key: Option<KeyId>,
     /// The queue of the latest batch.
     latest: Queue,
     /// Whether the blocked operations have had a turn since the others had one.
@@ -83,21 +88,18 @@ impl Backlog {
             blocked: VecDeque::new(),
             retry_at: Instant::now(),
             blocked_backoff: BLOCKED_BACKOFF,
+            turns: Turns::new(Instant::now()),
+            awaited_key: None,
             latest: Queue::Others,
             has_retried: false,
             timeout,
         }
     }
 
-    pub(super) fn push(&mut self, (operation, reply): Request) {
-        let queue = if operation.action == Action::Renew { &mut self.renewals } else { &mut self.others };
-        queue.push_back(Job {
-            operation,
-            reply,
-            since: Instant::now(),
-            has_locked_rows: false,
-            slot_waits: 0,
-        });
+    pub(super) fn push(&mut self, request: Request) {
+        let job = Job::new(request, Instant::now());
+        let queue = if job.operation.action == Action::Renew { &mut self.renewals } else { &mut self.others };
+        queue.push_back(job);
     }
 
     /// Returns when the next batch can be sent, or `None` if there is no job.
@@ -123,9 +125,14 @@ impl Backlog {
         self.latest == Queue::Blocked
     }
 
+    pub(super) fn awaited_key(&self) -> Option<KeyId> {
+        self.awaited_key
+    }
+
     /// Takes the next batch, which can be empty.
     pub(super) fn next_batch(&mut self, now: Instant) -> Vec<Job> {
         self.latest = self.next_queue(now);
+        self.awaited_key = None;
         let timeout = self.timeout;
         fail_overdue(&mut self.renewals, now, timeout, errors::overloaded);
         fail_overdue(&mut self.others, now, timeout, errors::overloaded);
@@ -134,7 +141,7 @@ impl Backlog {
             self.has_retried = self.latest == Queue::Blocked;
         }
         if self.latest == Queue::Blocked {
-            return take_batch(&mut self.blocked);
+            return self.take_retry(now);
         }
         let queue = if self.latest == Queue::Renewals { &mut self.renewals } else { &mut self.others };
         let mut batch = take_batch(queue);
@@ -144,6 +151,18 @@ impl Backlog {
             let behind: Vec<_> = batch.extract_if(.., is_behind).collect();
             self.blocked.extend(behind);
         }
+        batch
+    }
+
+    fn take_retry(&mut self, now: Instant) -> Vec<Job> {
+        let retry = self.turns.next_retry(&self.blocked, now);
+        let (mut chosen, rest): (VecDeque<_>, _) =
+            self.blocked.drain(..).partition(|job| retry.keys.contains(&job.operation.key_id));
+        let batch = take_batch(&mut chosen);
+        chosen.extend(rest);
+        self.blocked = chosen;
+        self.awaited_key =
+            retry.awaited_key.filter(|&key| batch.iter().any(|job| job.operation.key_id == Some(key)));
         batch
     }
 
@@ -163,9 +182,22 @@ impl Backlog {
         }
     }
 
+    /// Records that the server has run an operation of the latest batch.
+    pub(super) fn on_success(&mut self, operation: &Operation, now: Instant) {
+        if self.is_retrying() {
+            self.turns.on_success(operation.key_id, now);
+            // A busy key must not inherit the long delays of a stuck one.
+            self.blocked_backoff = BLOCKED_BACKOFF;
+        }
+    }
+
     /// Takes back the jobs of the latest batch that the server has not run: those that are `blocked`, and those that
     /// were `postponed` to keep the batch short.
     pub(super) fn put_back(&mut self, blocked: Vec<Job>, postponed: Vec<Job>, now: Instant) {
+        if let Some(key) = self.awaited_key {
+            let first = blocked.iter().find(|job| job.operation.key_id == Some(key));
+            self.turns.on_wait(key, first.is_some_and(|job| !job.has_locked_rows), now);
+        }
         let queue = match self.latest {
             Queue::Renewals => &mut self.renewals,
             Queue::Others => &mut self.others,
@@ -181,7 +213,7 @@ impl Backlog {
         if self.latest != Queue::Blocked {
             return self.blocked.extend(blocked);
         }
-        // The keys that are still blocked go to the back, so that 64 of them cannot hide a key that is free again.
+        // The keys that are still blocked go to the back, so that they cannot hide a key that is free again.
         let is_behind = |job: &Job| blocked.iter().any(|first| job.operation.follows(&first.operation));
         let (behind, rest): (VecDeque<_>, _) = self.blocked.drain(..).partition(is_behind);
         self.blocked = rest;
@@ -196,23 +228,6 @@ impl Backlog {
     pub(super) fn fail_all(&mut self, error: &StoreError) {
         fail(self.renewals.drain(..).chain(self.others.drain(..)).chain(self.blocked.drain(..)), error);
     }
-}
-
-/// Picks the key for whose slot a batch of blocked operations waits on the server.
-///
-/// Other processes can keep a busy key's slot locked without a gap, so a retry that does not join their queue starves.
-/// But every wait delays this process's other keys, so a batch only waits for one key, and the keys take turns. A key
-/// with locked rows gets no turn, because its slot is not the obstacle.
-pub(super) fn choose_awaited_key(batch: &mut [Job]) -> Option<KeyId> {
-    let needs_slot = |job: &Job| job.operation.owner.is_some();
-    let is_candidate = |&at: &usize| {
-        let job = &batch[at];
-        let is_ahead = |earlier: &Job| needs_slot(earlier) && job.operation.follows(&earlier.operation);
-        needs_slot(job) && !job.has_locked_rows && !batch[..at].iter().any(is_ahead)
-    };
-    let chosen = (0..batch.len()).filter(is_candidate).min_by_key(|&at| batch[at].slot_waits)?;
-    batch[chosen].slot_waits += 1;
-    batch[chosen].operation.key_id
 }
 
 fn take_batch(queue: &mut VecDeque<Job>) -> Vec<Job> {
@@ -277,18 +292,6 @@ mod tests {
             push(&mut backlog, Action::Acquire, "free");
         }
         assert!(turns[4..].contains(&Action::Acquire) && turns[4..].contains(&Action::Release));
-    }
-
-    #[test]
-    fn blocked_keys_take_turns_at_waiting_for_their_slot_unless_their_rows_are_locked() {
-        let mut backlog = Backlog::new(TIMEOUT);
-        for name in ["locked rows", "stuck", "stuck", "busy"] {
-            push(&mut backlog, Action::Release, name);
-        }
-        let mut batch = backlog.next_batch(Instant::now());
-        batch[0].has_locked_rows = true;
-        let [stuck, busy] = [1, 3].map(|at| batch[at].operation.key_id);
-        assert_eq!([(); 4].map(|()| choose_awaited_key(&mut batch)), [stuck, busy, stuck, busy]);
     }
 
     #[test]
