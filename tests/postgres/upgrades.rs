@@ -1,7 +1,7 @@
 //! Each version of the schema is a stored format. Databases keep its routines, and old processes keep calling them.
 
 use distlock::{HolderKind, LockError, PostgresStore};
-use test_support::{PostgresServer, VERSION_1, VERSION_2};
+use test_support::{PostgresServer, VERSION_1, VERSION_2, VERSION_3};
 
 use super::{
     LONG,
@@ -19,7 +19,8 @@ async fn the_statements_of_each_version_have_not_changed() {
     for (version, script, expected) in [
         (1, VERSION_1, "89303d553e714655695588d989ccf6ef"),
         (2, VERSION_2, "296f9924acc53da9c04e42c47f9c9b04"),
-        (3, PostgresStore::SCHEMA, "275a883af8e48532b40145d3015f855c"),
+        (3, VERSION_3, "275a883af8e48532b40145d3015f855c"),
+        (4, PostgresStore::SCHEMA, "b943342555800f6daa9cd264efa5f994"),
     ] {
         let lines = script.lines().map(str::trim);
         let statements: Vec<_> = lines.filter(|line| !line.is_empty() && !line.starts_with("--")).collect();
@@ -91,6 +92,7 @@ async fn the_tables_are_exactly_those_of_version_1() {
         ("an installation", PostgresStore::SCHEMA.to_owned()),
         ("an upgrade of version 1", format!("{VERSION_1}; {}", PostgresStore::SCHEMA)),
         ("an upgrade of version 2", format!("{VERSION_2}; {}", PostgresStore::SCHEMA)),
+        ("an upgrade of version 3", format!("{VERSION_3}; {}", PostgresStore::SCHEMA)),
     ] {
         assert_eq!(tables_after(&server, &script).await, version_1, "{name}");
     }
@@ -130,4 +132,26 @@ async fn a_ticket_of_version_1_works_after_the_upgrade() {
     // The second key counts too.
     assert!(locks.break_lock(&locks.inspect("b").await.unwrap().unwrap()).await.unwrap());
     assert_eq!(sqlstate(check().await), LOST);
+}
+
+/// Version 3 marks a lease with `once` as `!`, and logs its warning if `create_record_3` replies `before_commit`.
+#[tokio::test]
+async fn version_3_still_notices_an_open_transaction_that_checked_its_ticket() {
+    let db = Database::start().await;
+    db.execute(&format!("DROP SCHEMA distlock CASCADE; {VERSION_3}; {}", PostgresStore::SCHEMA)).await;
+    let server = &db.server;
+    let transaction = server.client().await;
+    for (key, end, expected) in [("open", "", "before_commit"), ("committed", "COMMIT", "yes")] {
+        let _lock = db.locks.lock(key).acquire().await.unwrap();
+        let lease = format!("FROM distlock.leases WHERE key = 'shop:{key}'");
+        let ticket =
+            "format('distlock1,600000,,!%s:%s', encode(key, 'hex'), replace(grant_id::text, '-', ''))";
+        transaction
+            .batch_execute(&format!("BEGIN; SELECT distlock.check({ticket}) {lease}; {end}"))
+            .await
+            .unwrap();
+        let record = "distlock.create_record_3(id, key, owner, now(), grant_id, 600000, '', NULL)";
+        assert_eq!(db.value::<String>(&format!("SELECT {record} {lease}")).await, expected);
+        transaction.batch_execute("ROLLBACK").await.unwrap();
+    }
 }

@@ -1,7 +1,7 @@
 //! When a manager creates the schema, and who then owns it.
 
 use distlock::{CheckState, CheckSubject, LockError, LockManager, PostgresStore, StoreErrorKind};
-use test_support::{PostgresServer, VERSION_1, VERSION_2};
+use test_support::{PostgresServer, VERSION_1, VERSION_2, VERSION_3};
 
 use super::{
     assert_mentions, assert_works, config_error, connect, connect_error,
@@ -26,9 +26,12 @@ async fn without_create_schema_nothing_is_created_or_upgraded() {
     let server = trusting_server(&["fsync=on"]);
     let url = server.url() + "?create_schema=false";
     let routines = "SELECT count(*) FROM pg_proc WHERE pronamespace = to_regnamespace('distlock')";
-    for (setup, reason) in
-        [("", "is not set up"), (VERSION_1, "needs an upgrade"), (VERSION_2, "needs an upgrade")]
-    {
+    for (setup, reason) in [
+        ("", "is not set up"),
+        (VERSION_1, "needs an upgrade"),
+        (VERSION_2, "needs an upgrade"),
+        (VERSION_3, "needs an upgrade"),
+    ] {
         server.execute(setup).await;
         let before: i64 = server.value(routines).await;
         let by_builder = patient(&server.url()).create_schema(false).connect().await.unwrap_err();

@@ -1,7 +1,7 @@
 //! The subcommands that take no lock leave PostgreSQL's schema as it is.
 
 use distlock_core::PostgresStore;
-use test_support::{PostgresServer, VERSION_1};
+use test_support::{PostgresServer, VERSION_1, VERSION_3};
 
 use crate::{postgres::call, terminal::Screen, ui};
 
@@ -33,19 +33,23 @@ async fn without_a_schema_every_key_is_free_and_nothing_is_created() {
 }
 
 #[tokio::test]
-async fn a_subcommand_that_takes_no_lock_neither_upgrades_version_1_nor_calls_its_keys_free() {
-    let server = PostgresServer::start();
-    let url = server.url();
-    server.execute(VERSION_1).await;
-    let routines: i64 = server.value(ROUTINES).await;
-    for line in ["ls", "who order:42", "wait order:42 --timeout 10ms", "forget job", "break order:42 --yes"] {
-        let outcome = call(&url, line).await;
-        let (status, stderr) = (outcome.status, outcome.stderr);
-        assert!(status == 69 && stderr.contains("needs an upgrade"), "{line}: {status} {stderr}");
+async fn a_subcommand_that_takes_no_lock_neither_upgrades_an_earlier_version_nor_calls_its_keys_free() {
+    for script in [VERSION_1, VERSION_3] {
+        let server = PostgresServer::start();
+        let url = server.url();
+        server.execute(script).await;
+        let routines: i64 = server.value(ROUTINES).await;
+        for line in
+            ["ls", "who order:42", "wait order:42 --timeout 10ms", "forget job", "break order:42 --yes"]
+        {
+            let outcome = call(&url, line).await;
+            let (status, stderr) = (outcome.status, outcome.stderr);
+            assert!(status == 69 && stderr.contains("needs an upgrade"), "{line}: {status} {stderr}");
+        }
+        let doctor = call(&url, "doctor").await;
+        assert!(doctor.status == 0 && doctor.stdout.contains("upgrades"), "{}", doctor.stdout);
+        assert_eq!(server.value::<i64>(ROUTINES).await, routines);
     }
-    let doctor = call(&url, "doctor").await;
-    assert!(doctor.status == 0 && doctor.stdout.contains("upgrades"), "{}", doctor.stdout);
-    assert_eq!(server.value::<i64>(ROUTINES).await, routines);
 }
 
 #[tokio::test]
