@@ -316,6 +316,7 @@ long_postgres() {
 }
 # The `exactly_once` example through failovers and crashes: with and without `IdempotencyLayer` and PgBouncer.
 long_payments() { cargo test "${packages[@]}" --test payments_soak -- --ignored --show-output; }
+long_import() { cargo test "${packages[@]}" --test servers an_import_of_20_000 -- --ignored; }
 long_semaphores() { cargo test "${packages[@]}" --test locking the_largest_semaphore -- --ignored; }
 # Processes that share a `file://` directory are killed and stopped, with workers of c6f732a7 among the new ones.
 long_file() {
@@ -353,6 +354,7 @@ long_upgrade() {
     build_old a6d71e3 --bins --features distlock/replay
     build_with_postgres 265176f0
     build_with_postgres c6f732a7
+    build_with_postgres a44b3ae0
     # alongside COMMIT STORE TEST [ARGUMENTS..]
     alongside() {
         echo "alongside $1 on $2"
@@ -362,14 +364,18 @@ long_upgrade() {
     alongside 389a81c redis beside_released --nocapture --skip semaphore
     alongside a6d71e3 redis beside_released --nocapture
     alongside a6d71e3 redis shared_formats any_store:: redis::
-    for commit in 265176f0 c6f732a7; do
+    for commit in 265176f0 c6f732a7 a44b3ae0; do
         for store in redis postgres; do
             alongside "$commit" "$store" beside_released --nocapture
             alongside "$commit" "$store" shared_formats any_store:: "$store::" old_readers::
         done
     done
-    alongside c6f732a7 file beside_released --nocapture
+    for commit in c6f732a7 a44b3ae0; do
+        alongside "$commit" file beside_released --nocapture
+    done
     alongside c6f732a7 file shared_formats any_store:: file:: old_readers::
+    alongside a44b3ae0 file shared_formats any_store:: file_takeover:: old_readers::
+    alongside a44b3ae0 postgres shared_formats version_3::
     return $status
 }
 # The messages to mistakes under the attribute, from the newest compiler that can be had.

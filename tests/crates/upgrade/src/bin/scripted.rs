@@ -2,7 +2,8 @@
 //!
 //! A line `NAME KIND [NUMBER]` starts a call for the key `k`. Once the call has the lock, it prints
 //! `NAME holds PERMIT TOKEN` and keeps the lock until the line `NAME succeed` or `NAME fail`. The line
-//! `NAME ticket` prints the guard's ticket. Each call prints its outcome last.
+//! `NAME ticket` prints the guard's ticket. Each call prints its outcome last. With `--warnings` after the URL, the
+//! program also prints distlock's warnings.
 //!
 //! `./test.sh long upgrade` also builds this program with a6d71e3 and later commits, so it uses only their interface.
 
@@ -80,6 +81,10 @@ async fn make_call(locks: LockManager, kind: String, number: usize, call: Call) 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let url = std::env::args().nth(1).ok_or("the URL is missing")?;
+    #[cfg(feature = "postgres")]
+    if std::env::args().any(|argument| argument == "--warnings") {
+        tracing_subscriber::fmt().with_max_level(tracing_subscriber::filter::LevelFilter::WARN).init();
+    }
     let locks = LockManager::connect(&url).await?;
     let mut calls: HashMap<String, UnboundedSender<String>> = HashMap::new();
     let mut lines = BufReader::new(stdin()).lines();

@@ -1,4 +1,4 @@
-//! Takeover in a directory that both versions use. Only this version marks its leases, or reads the marks.
+//! Takeover in a directory shared with c6f732a7. Only this version marks its leases, or reads the marks.
 //!
 //! The TTL is 30 s, so no lease expires during these tests.
 

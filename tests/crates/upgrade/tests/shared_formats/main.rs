@@ -10,12 +10,14 @@ use test_support::eventually;
 
 mod any_store;
 mod file;
+mod file_takeover;
 mod old_readers;
 mod postgres;
 mod redis;
 mod service;
 #[path = "../setup/mod.rs"]
 mod setup;
+mod version_3;
 
 use setup::Server;
 

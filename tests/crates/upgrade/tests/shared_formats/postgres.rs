@@ -15,17 +15,18 @@ use crate::{
     setup::{released_program, setting, used_database},
 };
 
-const ROUTINES: &str = "SELECT string_agg(pg_get_functiondef(oid), '' ORDER BY proname) FROM pg_proc
+pub(crate) const ROUTINES: &str =
+    "SELECT string_agg(pg_get_functiondef(oid), '' ORDER BY proname) FROM pg_proc
     WHERE pronamespace = 'distlock'::regnamespace";
 
 /// Returns whether the routines were what this version's script installs. Afterwards they are.
-async fn was_current(server: &PostgresServer) -> bool {
+pub(crate) async fn was_current(server: &PostgresServer) -> bool {
     let before: String = server.value(ROUTINES).await;
     server.execute(PostgresStore::SCHEMA).await;
     before == server.value::<String>(ROUTINES).await
 }
 
-async fn assert_exclude_each_other(one: &mut Service, other: &mut Service) {
+pub(crate) async fn assert_exclude_each_other(one: &mut Service, other: &mut Service) {
     let first = one.acquire("a fenced").await;
     other.returns("try-permits 1", "Busy").await;
     one.succeed("a").await;
@@ -35,12 +36,18 @@ async fn assert_exclude_each_other(one: &mut Service, other: &mut Service) {
     assert!(second.token > first.token, "{second:?} after {first:?}");
 }
 
-/// Starts an old process, and asserts that it cannot connect.
+/// Starts an old process on a database without its routines, and asserts that it cannot connect.
 async fn assert_old_process_fails(server: &PostgresServer) {
+    let (parameters, reason) = match setting("DISTLOCK_RELEASED").as_str() {
+        "265176f0" => ("", "update distlock"),
+        "c6f732a7" => ("", "is damaged"),
+        // Otherwise, version 3 would add its routines.
+        _ => ("?create_schema=false", "needs an upgrade"),
+    };
     let mut command = Command::new(released_program("scripted"));
-    let output = in_time(TIMEOUT, command.arg(server.url()).stdin(Stdio::null()).output()).await.unwrap();
+    command.arg(server.url() + parameters).stdin(Stdio::null());
+    let output = in_time(TIMEOUT, command.output()).await.unwrap();
     let error = String::from_utf8_lossy(&output.stderr);
-    let reason = if old_uses_version_1() { "update distlock" } else { "is damaged" };
     assert!(!output.status.success() && error.contains(reason), "{error}");
 }
 
@@ -109,7 +116,7 @@ async fn the_schema_ends_up_current_if_both_versions_start_together() {
             second.exits_with_an_error().await;
             first.acquire("a fenced").await;
         } else {
-            // If c6f732a7 is second, its script only adds the routines of version 2.
+            // If version 2 or 3 is second, its script only adds its own routines.
             assert_exclude_each_other(&mut first, &mut second).await;
         }
         assert!(was_current(&server).await, "{versions:?}");

@@ -27,12 +27,16 @@ pub(crate) struct Grant {
 
 impl Service {
     pub(crate) fn start(version: Version, url: &str) -> Self {
+        Self::with_arguments(version, &[url])
+    }
+
+    pub(crate) fn with_arguments(version: Version, arguments: &[&str]) -> Self {
         let program = match version {
             Version::Old => released_program("scripted"),
             Version::New => env!("CARGO_BIN_EXE_scripted").into(),
         };
         let mut command = Command::new(program);
-        command.arg(url).stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
+        command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
         let mut process = command.spawn().unwrap();
         let output = BufReader::new(process.stdout.take().unwrap()).lines();
         Self { version, process, output }
@@ -42,7 +46,7 @@ impl Service {
         self.process.stdin.as_mut().unwrap().write_all(format!("{line}\n").as_bytes()).await.unwrap();
     }
 
-    async fn next_line(&mut self) -> String {
+    pub(crate) async fn next_line(&mut self) -> String {
         let line = timeout(TIMEOUT, self.output.next_line()).await;
         let line = line.unwrap_or_else(|_| panic!("the {:?} service prints nothing", self.version));
         line.unwrap().expect("the service is running")
