@@ -9,7 +9,7 @@ use futures_util::{
     future::{join_all, try_join_all},
 };
 use test_support::in_time;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{
     LONG, SOON,
@@ -147,17 +147,24 @@ async fn count_failures_on_a_hot_key(locks: &LockManager, calls: u32) -> usize {
     let call = async |n| {
         sleep(n * Duration::from_millis(40)).await;
         let work = async { sleep(Duration::from_millis(10)).await };
-        locks.lock("hot").wait(Duration::from_secs(5)).run(work).await
+        locks.lock("hot").wait(3 * SOON).run(work).await
     };
     join_all((0..calls).map(call)).await.into_iter().filter(Result::is_err).count()
 }
 
-/// The hot key falls behind if the connection spends most of its time on the stuck keys.
+/// The hot key falls behind if the connection spends most of its time on the stuck keys. A busy host can cause that too,
+/// so the calls have a long `wait`, and the test counts the waits for stuck keys, which a busy host only makes rarer.
 async fn assert_that_stuck_keys_fail_no_call_for_a_hot_key(stuck_keys: usize) {
-    let db = Database::start().await;
+    // The server logs each wait that lasts for 80 of its 100 ms.
+    let db =
+        Database::start_with(&["log_lock_waits=on", "deadlock_timeout=80ms", "log_min_messages=log"]).await;
     let locks = builder(&db.server.url()).response_timeout(Duration::from_secs(5)).connect().await.unwrap();
     block_keys(&db, stuck_keys).await;
-    assert_eq!(while_callers_retry(&locks, stuck_keys, count_failures_on_a_hot_key(&locks, 250)).await, 0);
+    let began = Instant::now();
+    assert_eq!(while_callers_retry(&locks, stuck_keys, count_failures_on_a_hot_key(&locks, 150)).await, 0);
+    let waits = db.server.log().matches("still waiting for").count() as u64;
+    let seconds = began.elapsed().as_secs();
+    assert!((1..=6 + 3 * seconds).contains(&waits), "{waits} waits in {seconds} s");
 
     db.execute("SELECT pg_advisory_unlock_all()").await;
     locks.lock("stuck:1").wait(SOON).run(async {}).await.unwrap();

@@ -119,3 +119,32 @@ async fn done_ticket_stores_the_same_records() {
     assert!(matches!(uses_a_ticket(&db).await, Err(Error::Failed)));
     assert_eq!(recorded(&db).await, ["order", "request"]);
 }
+
+#[distributed_lock(key = "request:{id}", locks = locks, once = "1h", guard = lock)]
+#[distributed_lock(key = "order:{id}", locks = locks, once = "30d")]
+async fn pay_in_savepoint(
+    locks: &LockManager,
+    tx: &mut sqlx::PgTransaction<'_>,
+    id: usize,
+) -> Result<(), Error> {
+    let mut savepoint = tx.begin().await?;
+    insert(&mut savepoint, "").await?;
+    Ok(lock.commit_done(savepoint, ()).await?)
+}
+
+#[tokio::test]
+async fn unrelated_serializable_payments_do_not_conflict() {
+    let (db, pool) = start().await;
+    // The savepoints keep all transactions open until each has stored its records.
+    let mut transactions = Vec::new();
+    for id in 0..4 {
+        let mut tx = pool.begin_with("BEGIN ISOLATION LEVEL SERIALIZABLE").await.unwrap();
+        // The snapshot has to be newer than the grants, and `SAVEPOINT` does not take it.
+        Box::pin(pay_in_savepoint(&db.locks, &mut tx, id)).await.unwrap();
+        transactions.push(tx);
+    }
+    for tx in transactions {
+        tx.commit().await.unwrap();
+    }
+    assert_eq!(recorded(&db).await.len(), 8);
+}

@@ -59,21 +59,29 @@ pin_project! {
 }
 
 impl<'a> PollChecks<'a> {
-    /// Registers a running future with each of the guard's leases.
+    /// Creates the checks for a function's first lock attribute.
     pub fn new(guard: &'a LockGuard) -> Self {
-        Self::of_function(guard, FunctionId::of(guard))
+        Self::of_attribute(guard, FunctionId::of(guard))
     }
 
     /// Like [`new`](Self::new), for an attribute below another lock attribute of the same function.
     pub fn stacked(guard: &'a LockGuard) -> Self {
-        Self::of_function(guard, FunctionId::current().unwrap_or(FunctionId::of(guard)))
+        Self::of_attribute(guard, FunctionId::current().unwrap_or(FunctionId::of(guard)))
     }
 
-    fn of_function(guard: &'a LockGuard, function: FunctionId) -> Self {
-        for guard in guard.guards() {
-            guard.lease.bodies.begin();
-            link(&guard.keeper.manager, &guard.lease, Some(function));
-        }
+    /// Creates the checks for [`LockGuard::run`].
+    pub(super) fn of_run(guard: &'a LockGuard) -> Self {
+        Self::begin(guard, FunctionId::of(guard))
+    }
+
+    fn of_attribute(guard: &'a LockGuard, function: FunctionId) -> Self {
+        link(&guard.keeper.manager, guard.first_lease(), Some(function));
+        Self::begin(guard, function)
+    }
+
+    /// Registers a running future with each of the guard's leases.
+    fn begin(guard: &'a LockGuard, function: FunctionId) -> Self {
+        guard.leases().for_each(|lease| lease.bodies.begin());
         let (lease, frame) = (&guard.lease, Frame::new(guard, function));
         Self { until_lost: lease.loss.notified(), frame, guard, began: lease.granted.at }
     }

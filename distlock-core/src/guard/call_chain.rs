@@ -21,16 +21,17 @@ thread_local! {
     static INNERMOST: Cell<Option<Arc<Frame>>> = const { Cell::new(None) };
 }
 
-/// One held lease in the call chain, linked to the enclosing frame.
+/// One locked future in the call chain, linked to the frame of the locked future that polls it.
 pub(super) struct Frame {
     /// The task that polls the locked future, or `None` in `block_on`. A task that the future drives, for
     /// example on a `LocalSet`, has a different id and is not part of the call chain.
     task: Option<Id>,
     manager: Arc<ManagerState>,
-    lease: Arc<Lease>,
+    /// The lease of the guard's first key, which stands for [all of its keys](Lease::and_above).
+    pub(super) first_lease: Arc<Lease>,
     function: FunctionId,
     /// Whether the frame was [inherited](inherit) from another task.
-    is_inherited: bool,
+    pub(super) is_inherited: bool,
     outer: Option<Arc<Frame>>,
 }
 
@@ -50,26 +51,35 @@ impl FunctionId {
 }
 
 impl Frame {
-    /// Creates the frame for a guard, nested inside the current innermost frame. A multi-key guard gets one
-    /// frame per key.
+    /// Creates the frame for a guard, nested inside the current innermost frame.
     pub(super) fn new(guard: &LockGuard, function: FunctionId) -> Arc<Self> {
+        let (manager, first_lease) = (&guard.keeper.manager, guard.first_lease());
+        if let Some(state) = &first_lease.ticket {
+            for frame in frames(manager).filter(|frame| !frame.is_inherited) {
+                state.on_run_inside(&frame.first_lease);
+            }
+        }
         Arc::new(Self {
             task: try_id(),
-            manager: Arc::clone(&guard.keeper.manager),
-            lease: Arc::clone(&guard.lease),
+            manager: Arc::clone(manager),
+            first_lease: Arc::clone(first_lease),
             function,
             is_inherited: false,
-            outer: guard.below.as_deref().map(|below| Self::new(below, function)).or_else(innermost),
+            outer: innermost(),
         })
     }
 
-    /// Makes `body` the innermost frame for one poll, until the returned value is dropped. The frame is
-    /// rebuilt if the future has moved to another task since the last poll.
+    /// Makes `body` the innermost frame for one poll, until the returned value is dropped.
+    ///
+    /// The chain consists of the futures that are polling this one now, wherever it was created or last polled. For
+    /// example, the inner future of `a.run(b.run(work))` is created before the outer one. So the frame is rebuilt
+    /// whenever its task or its outer frame has changed.
     ///
     /// Concurrent calls in one task, as in `join!`, are polled in turn, so they see their common outer frames
     /// but not each other's.
     pub(super) fn enter(body: &mut Arc<Self>, guard: &LockGuard) -> impl Sized + use<> {
-        if body.task != try_id() {
+        let has_same_outer = body.outer.as_ref().map(Arc::as_ptr) == innermost().as_ref().map(Arc::as_ptr);
+        if body.task != try_id() || !has_same_outer {
             *body = Self::new(guard, body.function);
         }
         scope(Some(Arc::clone(body)))
@@ -81,11 +91,10 @@ impl Frame {
         if self.task != from || !self.is_running() {
             return outer;
         }
-        let (manager, lease) = (Arc::clone(&self.manager), Arc::clone(&self.lease));
         Some(Arc::new(Self {
             task: try_id(),
-            manager,
-            lease,
+            manager: Arc::clone(&self.manager),
+            first_lease: Arc::clone(&self.first_lease),
             function: self.function,
             is_inherited: true,
             outer,
@@ -94,7 +103,7 @@ impl Frame {
 
     /// Returns whether the frame's locked future still exists. An [inherited](inherit) frame can outlive it.
     fn is_running(&self) -> bool {
-        self.lease.bodies.number() > 0
+        self.first_lease.bodies.number() > 0
     }
 }
 
@@ -118,52 +127,44 @@ pub(crate) fn holds(manager: &Arc<ManagerState>, key: &Key) -> bool {
 
 /// Returns whether the current call chain has a lease from this manager that matches `predicate`.
 pub(crate) fn has_lease(manager: &Arc<ManagerState>, predicate: impl Fn(&Lease) -> bool) -> bool {
-    frames(manager).any(|frame| predicate(&frame.lease))
+    frames(manager).any(|frame| frame.first_lease.and_above().any(|lease| predicate(lease)))
 }
 
-/// Tells a lease with a ticket which other leases it runs under. `function` is set if a locked future is about to start
-/// under the lease.
+/// Tells a lease with a ticket which locks it was acquired under. `function` is set for an attribute, whose function is
+/// about to start under the lease.
 ///
 /// This is not left until a ticket is requested, because the guard can be used in another call chain by then, such as
-/// that of a task that the function has spawned.
+/// that of a task that the function has spawned. [`LockGuard::run`] must not call this: several tasks can share a guard,
+/// and each one's commit would check the locks of all of them.
 pub(super) fn link(manager: &Arc<ManagerState>, lease: &Arc<Lease>, function: Option<FunctionId>) {
     let Some(state) = &lease.ticket else { return };
-    for frame in frames(manager).filter(|frame| !Arc::ptr_eq(&frame.lease, lease)) {
+    for frame in frames(manager) {
         let relation = match (frame.is_inherited, Some(frame.function) == function) {
             (true, _) => Relation::DetachedCaller,
             (false, true) => Relation::SameFunction,
             (false, false) => Relation::Caller,
         };
-        state.add_neighbour(&frame.lease, relation);
+        state.add_neighbour(&frame.first_lease, relation);
         // The guard of an outer attribute is used inside the inner attributes too.
-        if let (Relation::SameFunction, Some(outer)) = (relation, &frame.lease.ticket) {
+        if let (Relation::SameFunction, Some(outer)) = (relation, &frame.first_lease.ticket) {
             outer.add_neighbour(lease, relation);
         }
     }
-}
-
-/// Returns the leases that the current code runs under, from the innermost outwards, as a commit here relates to them.
-#[cfg(feature = "postgres")]
-pub(super) fn around_commit(manager: &Arc<ManagerState>) -> impl Iterator<Item = (Arc<Lease>, Relation)> {
-    frames(manager).map(|frame| {
-        let relation = if frame.is_inherited { Relation::DetachedCaller } else { Relation::AroundCommit };
-        (Arc::clone(&frame.lease), relation)
-    })
 }
 
 /// Ties each `once` of the current call chain to the server's current run, because a call has replayed a result. A
 /// failover can still lose that result together with its work, and the callers must not record a success then.
 #[cfg(feature = "replay")]
 pub(crate) fn depend_on_replayed_work(manager: &Arc<ManagerState>) {
-    for frame in frames(manager).filter(|frame| frame.lease.options.once.is_some()) {
-        if let Some(state) = &frame.lease.ticket {
+    for frame in frames(manager).filter(|frame| frame.first_lease.options.once.is_some()) {
+        if let Some(state) = &frame.first_lease.ticket {
             state.depend_on(&crate::engine::lease::Commits::replayed(&state.grant.database.latest_run()));
         }
     }
 }
 
 /// Returns the running frames of this manager in the current call chain, from the innermost outwards.
-fn frames(manager: &Arc<ManagerState>) -> impl Iterator<Item = Arc<Frame>> {
+pub(super) fn frames(manager: &Arc<ManagerState>) -> impl Iterator<Item = Arc<Frame>> {
     std::iter::successors(innermost(), |frame| frame.outer.clone()).filter(move |frame| {
         frame.task == try_id() && frame.is_running() && Arc::ptr_eq(&frame.manager, manager)
     })

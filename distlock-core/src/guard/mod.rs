@@ -5,7 +5,7 @@
 //! - `once` reads and writes completion records.
 //! - `combined_release` lets the request that stores a record release the key too.
 //! - `late_record` stores a completion record in the background after the lease was lost.
-//! - [`call_chain`] detects reentrant calls.
+//! - [`call_chain`] tracks the locks that the current code runs under.
 //! - `detach` runs the locked future in a separate task.
 //! - `transaction` lets a PostgreSQL transaction verify the lock.
 //! - `without_postgres` names the missing feature if you call a PostgreSQL method without it.
@@ -143,6 +143,11 @@ impl LockGuard {
 
     pub(crate) fn leases(&self) -> impl Iterator<Item = &Lease> {
         self.guards().map(|guard| &*guard.lease)
+    }
+
+    /// Returns the lease of the key that was granted first.
+    fn first_lease(&self) -> &Arc<Lease> {
+        &self.guards().last().unwrap_or(self).lease
     }
 
     /// Returns `Ok` if all leases are valid, or the reason why one was lost.
@@ -433,7 +438,10 @@ impl LockGuard {
     ///
     /// When the lease is lost, `body` is dropped at its next await, unless the request set
     /// [`OnLost::Finish`](crate::OnLost::Finish). This method does not release the lock, so you can call it
-    /// repeatedly.
+    /// repeatedly, also from several tasks at once.
+    ///
+    /// To run under two guards, write `a.run(b.run(body))`. A future runs under the locks of the futures that poll it,
+    /// wherever it was created.
     ///
     /// # Errors
     /// Returns [`LockError::Lost`] if the lease was lost before `body` finished. This includes a future that
@@ -458,7 +466,7 @@ impl LockGuard {
     /// # runtime.block_on(example()).unwrap();
     /// ```
     pub fn run<F: Future>(&self, body: F) -> impl Future<Output = Result<F::Output, LockError>> {
-        LockedBody { body, checks: PollChecks::new(self) }
+        LockedBody { body, checks: PollChecks::of_run(self) }
     }
 
     /// Marks the lease as lost if the store reported that this owner no longer holds the key.

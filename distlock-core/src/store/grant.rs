@@ -27,13 +27,17 @@ impl fmt::Debug for Grant {
     }
 }
 
-/// The store behind a grant, and the operations on a completion record whose work is in that store's database.
+/// The store behind a grant, and the operations for work that is in that store's database.
 pub(crate) trait Database: Send + Sync {
     /// Does what [`Store::end_requests`](super::Store::end_requests) does, which a wrapper may not forward.
     fn end_requests(self: Arc<Self>) -> Reply<()>;
 
     /// Returns the run of the server that responded last. The server may have restarted since.
     fn latest_run(&self) -> ServerRun;
+
+    /// Returns the server's run if the owner's lease with this grant still exists. Does not extend the lease, and fails
+    /// after the response timeout, which includes any time for connecting.
+    fn find_lease(self: Arc<Self>, key: &Key, owner: &OwnerToken, grant: Uuid) -> Reply<Option<ServerRun>>;
 
     /// Stores a record like [`Store::mark_done`](super::Store::mark_done), if the server's run meets `condition`.
     fn create_record(

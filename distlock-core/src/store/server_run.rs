@@ -24,6 +24,11 @@ impl ServerRun {
         Self { history: next().into(), start: next().into(), commits_synchronously: next() == "t" }
     }
 
+    /// Returns whether both describe the same run. The history is left out, because not every role can read it.
+    pub(crate) fn has_same_start(&self, other: &Self) -> bool {
+        self.start == other.start
+    }
+
     /// Returns the condition that the server has neither restarted nor failed over.
     pub(crate) fn not_restarted(&self) -> RunCondition {
         RunCondition { history: Arc::clone(&self.history), start: Some(Arc::clone(&self.start)) }

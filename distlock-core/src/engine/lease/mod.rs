@@ -187,6 +187,11 @@ impl Lease {
         })
     }
 
+    /// Iterates over this lease and those [`above`](Self::above) it. From a guard's first lease, those are all of its leases.
+    pub(crate) fn and_above(self: &Arc<Self>) -> impl Iterator<Item = &Arc<Self>> {
+        std::iter::successors(Some(self), |lease| lease.above.get())
+    }
+
     /// Returns `Ok` if the lease is valid, or else the reason why it was lost.
     pub(crate) fn status(&self, now: Moment) -> Result<(), LostReason> {
         let mut state = self.state.lock();

@@ -14,8 +14,11 @@ pub(crate) struct TicketState {
     pub(crate) replay: std::sync::OnceLock<ReplaySettings>,
     /// Whether the lease belongs to an attribute with `guard`, whose function decides what that guard records.
     pub(crate) has_guard_variable: AtomicBool,
-    /// The other leases of this manager that the lease's function runs under.
+    /// The locks of this manager that the guard was acquired under, and the other attributes of its function. Like the
+    /// next list, this one is kept on the guard's first lease, and has the first lease of each lock.
     neighbours: Mutex<Vec<(Weak<Lease>, Relation)>>,
+    /// The locks that have enclosed a `run` of the guard. That alone does not make a commit check them.
+    around_runs: Mutex<Vec<Weak<Lease>>>,
     recorder: Mutex<Recorder>,
 }
 
@@ -29,14 +32,17 @@ pub(crate) struct ReplaySettings {
     pub(crate) value_type: &'static str,
 }
 
-/// How another lease relates to the function that holds this one.
+/// How another lock relates to a commit through this lease's guard.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Relation {
-    /// It belongs to another attribute of the function.
+    /// It belongs to another attribute of the guard's function.
     SameFunction,
+    /// The guard was acquired under it.
     Caller,
-    /// It encloses the code that commits, but not the guard. A callee's lock does, if the callee was passed the guard.
+    /// It encloses the code that commits. A callee's lock does, if the callee was passed the guard.
     AroundCommit,
+    /// The same, and it also encloses a `run` of the guard, or has done so.
+    AroundRun,
     /// The function was detached from this caller. It can outlive the caller's lock, so no ticket covers that lock.
     DetachedCaller,
 }
@@ -72,6 +78,7 @@ impl TicketState {
             replay: std::sync::OnceLock::new(),
             has_guard_variable: AtomicBool::new(false),
             neighbours: Mutex::default(),
+            around_runs: Mutex::default(),
             recorder: Mutex::default(),
         }
     }
@@ -87,6 +94,16 @@ impl TicketState {
         let neighbours = self.neighbours.lock().clone();
         let alive = neighbours.into_iter().filter_map(|(lease, relation)| Some((lease.upgrade()?, relation)));
         alive.filter(|(lease, _)| lease.bodies.number() > 0).collect()
+    }
+
+    pub(crate) fn on_run_inside(&self, lease: &Arc<Lease>) {
+        let mut around_runs = self.around_runs.lock();
+        around_runs.retain(|other| other.strong_count() > 0 && other.as_ptr() != Arc::as_ptr(lease));
+        around_runs.push(Arc::downgrade(lease));
+    }
+
+    pub(crate) fn has_run_inside(&self, lease: &Arc<Lease>) -> bool {
+        self.around_runs.lock().iter().any(|other| other.as_ptr() == Arc::as_ptr(lease))
     }
 
     pub(crate) fn recorder(&self) -> Recorder {

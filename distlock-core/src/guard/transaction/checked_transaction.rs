@@ -1,19 +1,24 @@
 //! Runs the check in the application's transaction, and commits the transaction if it has passed.
 
-use std::{borrow::BorrowMut, fmt::Write};
+use std::{borrow::BorrowMut, collections::HashSet, fmt::Write, sync::Arc};
 
 use futures_util::future::join_all;
+use uuid::Uuid;
 
-use super::{SqlTransaction, checked_locks::CheckedLocks, record::Record, ticket::ANOTHER_STORE};
+use super::{
+    SqlTransaction,
+    checked_locks::CheckedLocks,
+    record::Record,
+    ticket::{ANOTHER_STORE, MaySkip},
+};
 use crate::{
     engine::lease::{Commits, Lease},
     guard::LockGuard,
     store::{
         postgres::{CHECK_QUERY, DONE_QUERY},
-        retry::send_with_retries,
         server_run::ServerRun,
     },
-    types::error::LostReason,
+    types::error::{LostReason, StoreError},
 };
 
 /// The SQLSTATEs with which a check reports a lost lock. Above READ COMMITTED, a lease that was deleted after the
@@ -72,20 +77,17 @@ impl<'a, B> CheckedTransaction<'a, B> {
             statement.run(transaction.borrow_mut(), ANOTHER_STORE).await?;
             return Ok(Self { transaction, top_level: None });
         };
-        match statement.run(transaction.borrow_mut(), &locks.ticket(statement.records())).await {
-            Ok(reply) => {
-                let (is_top_level, run) = reply.split_once(' ').unwrap_or_default();
-                let run = ServerRun::parse(run);
+        match run_check(&locks, transaction.borrow_mut(), statement).await {
+            Ok(CheckReply { is_top_level, run, .. }) => {
                 locks.tie_onces_to(&Commits::possibly_open(&run));
-                Ok(Self { transaction, top_level: (is_top_level == "t").then_some((locks, run)) })
+                Ok(Self { transaction, top_level: is_top_level.then_some((locks, run)) })
             }
             Err(error) => {
                 // Behind a pooler, the store may need the transaction's server connection.
                 drop(transaction);
                 if T::sqlstate(&error).is_some_and(|code| MAY_BE_LOST.contains(&&*code)) {
-                    let renewals: Vec<_> =
-                        locks.leases().map(|(lease, _)| lose_if_denied(guard, lease)).collect();
-                    join_all(renewals).await;
+                    let lookups: Vec<_> = locks.leases().map(|(lease, _)| lose_if_gone(lease)).collect();
+                    join_all(lookups).await;
                 }
                 Err(error)
             }
@@ -103,12 +105,65 @@ impl<T: SqlTransaction> CheckedTransaction<'_, T> {
     }
 }
 
+/// Runs the statement, and aborts the transaction if the check has skipped a lease that may be lost.
+async fn run_check<T: SqlTransaction>(
+    locks: &CheckedLocks<'_>,
+    transaction: &mut T,
+    statement: Statement<'_>,
+) -> Result<CheckReply, T::Error> {
+    let ticket = locks.ticket(statement.records(), MaySkip::AllEnclosing);
+    let reply = CheckReply::parse(&statement.run(transaction, &ticket).await?);
+    let skipped = locks.leases().map(|(lease, _)| lease).filter(|lease| reply.has_skipped(lease));
+    let lookups: Vec<_> = skipped.map(|lease| exists_on(lease, &reply.run)).collect();
+    if join_all(lookups).await.contains(&false) {
+        // The snapshot still cannot see the lease, so this fails. Only an error from the server aborts the transaction,
+        // which a caller of `check` could otherwise commit.
+        Statement::Check.run(transaction, &locks.ticket(&[], MaySkip::Nothing)).await?;
+    }
+    Ok(reply)
+}
+
+/// Returns whether the store confirms that the lease still exists on the server that runs the transaction. After a
+/// failover, the manager can still be connected to the old primary, whose leases do not count.
+async fn exists_on(lease: &Lease, transaction_run: &ServerRun) -> bool {
+    matches!(find(lease).await, Ok(Some(run)) if run.has_same_start(transaction_run))
+}
+
 /// The check also fails for a lease that is still held, if the transaction is older than the lease or is in another
 /// database. Only the store knows the difference.
-async fn lose_if_denied(guard: &LockGuard, lease: &Lease) {
-    let renew = || guard.keeper.manager.store.renew(&lease.key, &lease.owner, lease.options.ttl);
-    if let Ok(false) = send_with_retries(renew).await {
+async fn lose_if_gone(lease: &Lease) {
+    if let Ok(None) = find(lease).await {
         lease.lose(LostReason::NotOwner);
+    }
+}
+
+/// Returns the run of the manager's server if that server has the lease.
+async fn find(lease: &Lease) -> Result<Option<ServerRun>, StoreError> {
+    let Some(state) = &lease.ticket else { return Ok(None) };
+    Arc::clone(&state.grant.database).find_lease(&lease.key, &lease.owner, state.grant.id).await
+}
+
+/// The reply to [`CHECK_QUERY`] or [`DONE_QUERY`].
+struct CheckReply {
+    /// False if the transaction may be a savepoint.
+    is_top_level: bool,
+    skipped_grants: HashSet<Uuid>,
+    run: ServerRun,
+}
+
+impl CheckReply {
+    fn parse(reply: &str) -> Self {
+        let mut words = reply.splitn(3, ' ');
+        let mut next = || words.next().unwrap_or_default();
+        Self {
+            is_top_level: next() == "t",
+            skipped_grants: next().split(',').filter_map(|grant| grant.parse().ok()).collect(),
+            run: ServerRun::parse(next()),
+        }
+    }
+
+    fn has_skipped(&self, lease: &Lease) -> bool {
+        lease.ticket.as_ref().is_some_and(|state| self.skipped_grants.contains(&state.grant.id))
     }
 }
 

@@ -16,15 +16,21 @@ impl LockGuard {
     /// [`commit`](Self::commit), for the same locks and the same types of transaction. After it, nobody can acquire
     /// the keys until the transaction has committed or rolled back.
     ///
+    /// - **Behind a pooler, the manager needs a direct URL or a separate pool.** Otherwise the open transactions of the
+    ///   waiting callers can take every connection, and leave none for their grants.
+    /// - **Use one order for each key.** Either all callers begin their transaction and then lock, or all lock first.
+    ///   Otherwise the waiters can take every connection of your pool, while the holder needs one.
     /// - **It is not reentrant.** A second call of the locked function in the same transaction waits for that
     ///   transaction, and fails with [`LockError::Busy`](crate::LockError::Busy).
     /// - **Use a finite `wait`.** PostgreSQL cannot see a deadlock between two transactions that wait for each
     ///   other's keys.
     /// - **It fails if the snapshot is older than the lock,** as in a caller's transaction above READ COMMITTED
-    ///   that has already run a query.
+    ///   that has already run a query. Only a lock that just encloses the check is [skipped](Self::commit) instead.
     /// - **It sets the transaction's idle timeout** to this lock's TTL, which also applies to the caller.
     ///
-    /// For a function with `once`, begin a nested transaction and use [`commit_done`](Self::commit_done) instead.
+    /// For a function with `once`, begin a nested transaction and use [`commit_done`](Self::commit_done) instead. Each
+    /// such call keeps an entry in the server's lock table until the outer transaction ends, so thousands of them need a
+    /// higher `max_locks_per_transaction`.
     ///
     /// # Errors
     /// The same as [`commit`](Self::commit). An error from the server aborts the transaction.
@@ -61,8 +67,12 @@ impl LockGuard {
     ///
     /// If the commit succeeds, nobody else has held any of the locks between their grants and the commit. A stale
     /// write therefore cannot commit, however long this process is paused. This covers the same locks as a
-    /// [`ticket`](Self::ticket): this guard's, those that its function runs under, and those that enclose this
-    /// call.
+    /// [`ticket`](Self::ticket): this guard's keys, the other attributes of its function, the running locks under which
+    /// it was acquired, and the locks that enclose this call.
+    ///
+    /// Above READ COMMITTED, take every lock before you begin the transaction. If the transaction's snapshot is older
+    /// than a lock, the check fails. A lock that only encloses this call is skipped instead, and does not protect the
+    /// transaction. The store must then confirm within the response timeout that the lock is still held.
     ///
     /// `transaction` is a `tokio_postgres::Transaction`, or with the `sqlx` feature a `sqlx::Transaction`. It must be
     /// in the database that holds the locks. For a function with `once`, use [`commit_done`](Self::commit_done).
@@ -72,8 +82,8 @@ impl LockGuard {
     /// function fails with [`LockError::Lost`](crate::LockError::Lost) whatever it returns. As with any commit, a
     /// broken connection leaves the outcome unknown.
     ///
-    /// A sqlx transaction that has already ended, as it does if a nested `begin` is cancelled, fails with
-    /// `sqlx::Error::Protocol`.
+    /// A sqlx transaction that has already ended, as it does if a nested `begin` fails or is cancelled, fails
+    /// with `sqlx::Error::Protocol`.
     ///
     /// # Cancel safety
     /// If you drop the future, the transaction is rolled back, unless `COMMIT` has already been sent.

@@ -105,8 +105,8 @@ mod for_sqlx {
 
     use super::{SqlExecutor, SqlTransaction};
 
-    const ENDED: &str = "distlock: the transaction has already been rolled back, probably because a nested `begin` was \
-                         cancelled; call `begin` outside `timeout` and `select!`";
+    const ENDED: &str = "distlock: the transaction has already been rolled back, probably because a nested `begin` failed \
+                         or was cancelled; return its error, and call `begin` outside `timeout` and `select!`";
 
     async fn query_text(
         executor: impl PgExecutor<'_>,
@@ -144,7 +144,8 @@ mod for_sqlx {
             query: &'static str,
             arguments: &[Option<&str>],
         ) -> Result<String, Error> {
-            // A cancelled nested `begin` makes sqlx roll back one level too many. The check would then commit by itself.
+            // If a nested `begin` fails or is cancelled, sqlx rolls back one level too many. The check would then commit
+            // by itself.
             if !self.is_in_transaction() {
                 return Err(Error::Protocol(ENDED.to_owned()));
             }

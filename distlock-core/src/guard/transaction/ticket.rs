@@ -13,6 +13,27 @@ use crate::{
 /// The ticket of a lock that is not in PostgreSQL. `distlock.check` explains it in its error.
 pub(super) const ANOTHER_STORE: &str = "distlock1,another store";
 
+/// Which locks the check skips if the transaction's snapshot cannot see their leases. Above READ COMMITTED, such a lease
+/// was either granted after the snapshot or lost before it.
+#[derive(Clone, Copy)]
+pub(super) enum MaySkip {
+    /// Every lock that only encloses the commit. This is for the library's own check, which then asks the store.
+    AllEnclosing,
+    /// The same, unless the guard has run inside the lock. Nobody asks the store about a user's ticket, so it skips less.
+    OnlyAroundCommit,
+    Nothing,
+}
+
+impl MaySkip {
+    fn includes(self, relation: Relation) -> bool {
+        match self {
+            Self::AllEnclosing => matches!(relation, Relation::AroundCommit | Relation::AroundRun),
+            Self::OnlyAroundCommit => relation == Relation::AroundCommit,
+            Self::Nothing => false,
+        }
+    }
+}
+
 impl LockGuard {
     /// Returns the argument for the SQL function `distlock.check`.
     ///
@@ -24,13 +45,16 @@ impl LockGuard {
     /// A ticket covers these locks, if they belong to the guard's manager:
     ///
     /// - all keys of this guard,
-    /// - the other `#[distributed_lock]` attributes of the guard's function, and that function's running callers, and
-    /// - every locked function and [`run`](Self::run) that encloses the call of this method.
+    /// - the other `#[distributed_lock]` attributes of the guard's function,
+    /// - the running locked functions and [`run`](Self::run)s under which the guard was acquired, and
+    /// - every locked function and `run` that encloses the call of this method in this task.
     ///
-    /// It covers no other guard that you hold by hand, and no caller across `detach` or a spawned task. Above READ
-    /// COMMITTED, the check skips a lock of the last kind if the transaction's snapshot cannot see its lease. A ticket
-    /// cannot renew or release a lock. If the manager uses a store other than PostgreSQL, the check rejects the ticket
-    /// with SQLSTATE `22023`.
+    /// It covers no other guard that you hold by hand, and no caller across `detach`. A ticket cannot renew or release a
+    /// lock. If the manager uses a store other than PostgreSQL, the check rejects the ticket with SQLSTATE `22023`.
+    ///
+    /// **Above READ COMMITTED, also check a ticket from the guard of each lock of the last kind.** This ticket's check
+    /// can skip such a lock if it was lost before the transaction's snapshot. [`commit`](Self::commit) and
+    /// [`check`](Self::check) do not have that limit.
     ///
     /// For `distlock.done`, use [`done_ticket`](Self::done_ticket). `distlock::guide::postgres` has the limits, and
     /// code for several drivers.
@@ -51,7 +75,7 @@ impl LockGuard {
         let Some(locks) = CheckedLocks::of(self) else { return ANOTHER_STORE.to_owned() };
         let locks = locks.with_call_chain();
         locks.tie_onces_to_unseen_commit();
-        locks.ticket(&[])
+        locks.ticket(&[], MaySkip::OnlyAroundCommit)
     }
 
     /// Returns the argument for the SQL function `distlock.done`, and leaves the completion record of
@@ -88,13 +112,13 @@ impl LockGuard {
             record.leave_to_transaction(Progress::Unseen);
         }
         locks.tie_onces_to_unseen_commit();
-        locks.ticket(&records)
+        locks.ticket(&records, MaySkip::OnlyAroundCommit)
     }
 }
 
 impl CheckedLocks<'_> {
     /// Returns the ticket. `distlock.done` stores the `records`, or else only the record of the first `once`.
-    pub(super) fn ticket(&self, records: &[Record]) -> String {
+    pub(super) fn ticket(&self, records: &[Record], may_skip: MaySkip) -> String {
         let first =
             records.first().map(|record| &*record.lease).or_else(|| self.first_once().map(|lease| &**lease));
         let mut ticket = match first {
@@ -110,12 +134,9 @@ impl CheckedLocks<'_> {
             ticket.push_str(match relation {
                 None => ",",
                 // A lease that is known to be lost must not pass for one that the snapshot cannot see yet.
-                Some(Relation::AroundCommit) if lease.check().is_ok() => ",?",
+                Some(relation) if may_skip.includes(relation) && lease.check().is_ok() => ",?",
                 Some(_) => ",+",
             });
-            if lease.options.once.is_some() {
-                ticket.push('!');
-            }
             if record.is_some_and(|record| !record.takes_result) {
                 ticket.push('-');
             }

@@ -100,6 +100,12 @@ BEGIN
       must_flush := FOUND;
       reply := CASE WHEN FOUND THEN 'yes' ELSE 'no' END;
 
+    WHEN 'read_grant' THEN
+      -- As in `distlock.check`, an expired lease counts, because nobody else has held the key yet.
+      SELECT format('%s %s', grant_id, distlock.server_run_@()) INTO reply FROM distlock.leases
+      WHERE id = key_id AND permit = lease_permit AND NOT is_released;
+      reply := coalesce(reply, 'no');
+
     WHEN 'inspect' THEN
       reply := distlock.inspect_@(key_id, lease_permit, moment);
 

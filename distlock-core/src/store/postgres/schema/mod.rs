@@ -21,7 +21,7 @@ mod state;
 pub(super) use state::{INSTALLED_PARTS, SchemaState};
 
 /// The current version. It replaces the `@` of each `_@` in the SQL.
-pub(super) const VERSION: u8 = 3;
+pub(super) const VERSION: u8 = 4;
 
 /// Concatenates SQL at compile time, and substitutes the version.
 macro_rules! versioned {
@@ -103,8 +103,8 @@ EXECUTE $shared$
 /// An SQL expression for whether this version is installed.
 ///
 /// A migration with version 1 that runs late brings back its `distlock.check` and `distlock.done`. Only the `check` of
-/// version 3 and later takes an advisory lock. Processes of version 2 look for the word `advisory` in `done`, so every
-/// later `done` has to contain that word too.
+/// version 3 and later contains an advisory lock. Processes of version 3 look for that lock too, and those of versions 2
+/// and 3 for the word `advisory` in `done`, so every later `check` and `done` has to keep these words.
 pub(super) const IS_CURRENT: &str = versioned!(
     "(
     SELECT count(*) = 3 FROM pg_catalog.pg_proc JOIN pg_catalog.pg_namespace AS schema ON schema.oid = pronamespace

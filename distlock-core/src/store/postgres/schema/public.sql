@@ -9,7 +9,7 @@
 --
 --   +  It belongs to another guard than the ticket's own.
 --   ?  The same, and it may have been granted after the transaction's snapshot.
---   !  It has `once`.
+--   !  It has `once`. Only the tickets of version 3 have this mark.
 --   -  `distlock.done` must record it without the result.
 --
 -- `distlock.done` records the first lease, and each other lease that ends in `:<once in ms>:<fingerprint>`.
@@ -42,6 +42,7 @@ BEGIN
     FOR KEY SHARE;
     IF NOT FOUND THEN
       -- Above READ COMMITTED, the snapshot cannot tell a lease that was granted later from one that was deleted earlier.
+      -- Unless the user runs this function with a ticket, the library then finds that out on its own connection.
       CONTINUE WHEN starts_with(part, '?')
         AND current_setting('transaction_isolation') IN ('repeatable read', 'serializable')
         AND NOT EXISTS (SELECT FROM distlock.leases WHERE id = sha256(lock_key) AND grant_id = lease_grant);
@@ -61,8 +62,8 @@ BEGIN
       timeout_ms := least(nullif(timeout_ms, 0), greatest(lease_ttl_ms, 1000), 2147483647);
     END IF;
     IF strpos(part, '!') > 0 THEN
-      -- Lets the library warn if it records the work while this transaction is open. This is not the lock of
-      -- `distlock.done`, which would prevent the record.
+      -- Lets version 3 warn if it records the work while this transaction is open. Later versions test the row's lock,
+      -- because each advisory lock takes an entry in the server's lock table.
       PERFORM pg_advisory_xact_lock_shared(uuid_hash_extended(lease_grant, 1));
     END IF;
   END LOOP;
@@ -110,8 +111,13 @@ BEGIN
         || coalesce(CASE WHEN strpos(fields[1], '-') = 0 THEN convert_to(chr(10) || done.result, 'UTF8') END, '')
     FROM distlock.leases AS lease
     WHERE lease.id = sha256(decode(ltrim(fields[1], '+?!-'), 'hex')) AND lease.grant_id = lease_grant
-      -- A function with two guards can commit twice. Only a repeat of the first record is a mistake.
-      AND (place = 1 OR NOT EXISTS (SELECT FROM distlock.completions WHERE id = lease.id AND grant_id = lease_grant));
+    -- A query for an existing record would make unrelated SERIALIZABLE transactions conflict on the index's pages.
+    ON CONFLICT DO NOTHING;
+    -- A function with two guards can commit twice. Only a repeat of the first record is a mistake.
+    IF place = 1 AND NOT FOUND THEN
+      RAISE 'distlock: the completion record of this lock has already been stored'
+        USING ERRCODE = '23505', HINT = 'Call `commit_done` or distlock.done only once for each lock.';
+    END IF;
   END LOOP;
   RETURN true;
 END $$;

@@ -1,4 +1,4 @@
--- Reads and writes the completion records of `once`.
+-- Describes the user's transactions after their check, and reads and writes the completion records of `once`.
 
 -- Describes this run of the server, as `<history>;<start>;<is synchronous>`. `ServerRun` in the client parses it.
 --
@@ -35,6 +35,23 @@ BEGIN
   );
 END $$;
 
+-- Returns the grants of the leases that `distlock.check` has just skipped, separated by commas. These are the leases
+-- with the mark `?` that the transaction's snapshot cannot see.
+CREATE OR REPLACE FUNCTION distlock.skipped_grants_@(ticket text) RETURNS text
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET enable_seqscan = off AS $$
+BEGIN
+  IF strpos(ticket, '?') = 0 OR current_setting('transaction_isolation') NOT IN ('repeatable read', 'serializable') THEN
+    RETURN '';
+  END IF;
+  RETURN array_to_string(ARRAY(
+    SELECT split_part(part, ':', 2) FROM unnest(string_to_array(ticket, ',')) AS part
+    WHERE CASE WHEN starts_with(part, '?') THEN NOT EXISTS (
+      SELECT FROM distlock.leases
+      WHERE id = sha256(decode(ltrim(split_part(part, ':', 1), '?'), 'hex')) AND grant_id = split_part(part, ':', 2)::uuid
+    ) END
+  ), ',');
+END $$;
+
 -- Reads the key's completion record. Replies as `describe_record_@` does, or `no`.
 CREATE OR REPLACE FUNCTION distlock.read_record_@(key_id bytea, moment timestamptz, OUT reply text, OUT stored bytea)
 LANGUAGE plpgsql AS $$
@@ -69,8 +86,9 @@ BEGIN
   DELETE FROM distlock.completions WHERE id = key_id;
   INSERT INTO distlock.completions (expires_at, grant_id, id, key, owner, result)
   VALUES (moment + window_ms * interval '1 ms', lease_grant, key_id, lock_key, caller, payload);
-  -- `distlock.check` holds this lock until its transaction ends.
-  RETURN CASE WHEN pg_try_advisory_xact_lock(uuid_hash_extended(lease_grant, 1)) THEN 'yes' ELSE 'before_commit' END;
+  -- `distlock.check` keeps the lease's row locked until its transaction ends.
+  PERFORM FROM distlock.leases WHERE id = key_id AND grant_id = lease_grant FOR UPDATE SKIP LOCKED;
+  RETURN CASE WHEN FOUND THEN 'yes' ELSE 'before_commit' END;
 END $$;
 
 -- Looks for the record that the caller's transaction has committed, and sets its result to `payload` unless that is
