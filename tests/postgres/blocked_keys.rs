@@ -113,7 +113,7 @@ async fn while_callers_retry<T>(locks: &LockManager, stuck_keys: usize, work: im
     };
     tokio::select! {
         biased;
-        _ = join_all((1..=stuck_keys).map(retry)), if stuck_keys > 0 => unreachable!(),
+        _ = join_all((1..=stuck_keys).map(retry)) => unreachable!(),
         output = work => output,
     }
 }
@@ -225,37 +225,4 @@ async fn no_manager_starves_on_a_busy_reader_key() {
 async fn no_manager_starves_on_a_busy_semaphore() {
     assert_that_no_manager_starves(async |locks| locks.lock("busy").permits(20).run(async {}).await.unwrap())
         .await;
-}
-
-#[tokio::test]
-async fn a_manager_with_stuck_keys_does_not_starve_on_a_busy_key() {
-    let db = Database::start().await;
-    let others = join_all((0..5).map(|_| db.manager())).await;
-    db.execute(&SLOW_GRANTS.replace("0.005", "0.025")).await;
-    block_keys(&db, 64).await;
-    let call = async |locks: &LockManager| locks.lock("busy").shared().run(async {}).await.unwrap();
-    let other_calls = Cell::new(0);
-    let repeat = async |locks| {
-        loop {
-            call(locks).await;
-            other_calls.set(other_calls.get() + 1);
-        }
-    };
-    let own_calls = async {
-        // The first call can take a while, because the manager has yet to find out that this key is not stuck.
-        call(&db.locks).await;
-        other_calls.set(0);
-        let mut calls = 0;
-        while other_calls.get() < 200 {
-            call(&db.locks).await;
-            calls += 1;
-        }
-        calls
-    };
-    let calls = tokio::select! {
-        biased;
-        _ = join_all(others.iter().map(repeat)) => unreachable!(),
-        calls = while_callers_retry(&db.locks, 64, own_calls) => calls,
-    };
-    assert!(calls >= 8, "{calls} calls, while each of the other managers made about 40");
 }

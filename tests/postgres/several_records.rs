@@ -143,7 +143,8 @@ async fn unrelated_serializable_payments_do_not_conflict() {
         Box::pin(pay_in_savepoint(&db.locks, &mut tx, id)).await.unwrap();
         transactions.push(tx);
     }
-    for tx in transactions {
+    // Conflicts only abort a transaction if a later one has committed first.
+    for tx in transactions.into_iter().rev() {
         tx.commit().await.unwrap();
     }
     assert_eq!(recorded(&db).await.len(), 8);

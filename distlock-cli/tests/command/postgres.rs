@@ -5,7 +5,7 @@ use std::process::Stdio;
 use distlock_core::PostgresStore;
 use reqwest::StatusCode;
 use serde_json::Value;
-use test_support::{PgBouncer, PostgresServer, VERSION_1, VERSION_2, eventually};
+use test_support::{PgBouncer, PostgresServer, VERSION_1, VERSION_2, VERSION_3, eventually};
 
 use crate::{
     SOON,
