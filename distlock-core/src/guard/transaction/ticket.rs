@@ -86,6 +86,8 @@ impl LockGuard {
     /// `replay`, pass the JSON of the function's result as the second argument. Only the first record gets that JSON. The
     /// others get their result when the function returns.
     ///
+    /// Above READ COMMITTED, the [limit of a ticket](Self::ticket) applies too.
+    ///
     /// After this call, distlock never creates the record itself. If no transaction commits `distlock.done`, the
     /// work does not count as completed, even if the function succeeds.
     ///
