@@ -103,11 +103,12 @@ impl<'a> PollChecks<'a> {
     /// Checks the lease, then enters the call chain and the tracing span until the returned value is dropped.
     ///
     /// The clock is read before every poll, because a process that was paused past the lease's deadline must
-    /// not continue.
+    /// not continue. Neither must a forked child. That test only reads a cached process ID, with no system call.
     fn before_poll(self: Pin<&mut Self>) -> Result<impl Sized + use<'a>, LockError> {
         let checks = self.project();
         let guard = *checks.guard;
         if guard.lease.options.on_lost != OnLost::Finish {
+            guard.ensure_not_inherited()?;
             let now = Moment::now();
             *checks.began = now.at;
             guard.leases().try_for_each(|lease| lease.check_before_poll(now))?;
@@ -122,6 +123,8 @@ impl<'a> PollChecks<'a> {
         if guard.lease.options.on_lost == OnLost::Finish {
             return Ok(());
         }
+        // The body itself may have forked.
+        guard.ensure_not_inherited()?;
         // This poll only registers the waker. The status is read afterwards, so a loss is either seen below
         // or wakes the task.
         if is_pending {

@@ -52,6 +52,9 @@ pub use detach::Detached;
 #[cfg(feature = "postgres")]
 pub use transaction::{CommitValue, SqlExecutor, SqlTransaction};
 
+/// Why an inherited guard is lost in a forked child: the runtime that renews the lease does not run there.
+const LOST_BY_FORK: LostReason = LostReason::Shutdown;
+
 /// A held lock, which is released when the guard is dropped.
 ///
 /// The lock is a *lease*: it expires after its [TTL](crate::LockRequest::ttl) unless it is renewed. By
@@ -69,6 +72,8 @@ pub use transaction::{CommitValue, SqlExecutor, SqlTransaction};
 ///
 /// The guard does **not** stop a paused process from writing to a resource after its lease has expired. If
 /// that matters, request a [fencing token](Self::fencing_token) and have the resource check it.
+///
+/// In a forked child, an inherited guard is lost, with [`LostReason::Shutdown`]. The parent keeps the lock.
 ///
 /// # Releasing
 /// Dropping the guard releases the lock in the background. It does not block, and works from any thread. If
@@ -152,8 +157,19 @@ impl LockGuard {
 
     /// Returns `Ok` if all leases are valid, or the reason why one was lost.
     fn status(&self) -> Result<(), LostReason> {
+        if self.keeper.is_inherited() {
+            return Err(LOST_BY_FORK);
+        }
         let now = Moment::now();
         self.leases().try_for_each(|lease| lease.status(now))
+    }
+
+    /// Fails in a forked child. Call this before using a lease, whose mutex may have been locked at the fork.
+    fn ensure_not_inherited(&self) -> Result<(), LockError> {
+        if self.keeper.is_inherited() {
+            return Err(LockError::Lost { key: self.key().to_owned(), reason: LOST_BY_FORK, cause: None });
+        }
+        Ok(())
     }
 
     /// Returns the locked key, without the manager's namespace.
@@ -268,6 +284,9 @@ impl LockGuard {
     /// # runtime.block_on(example()).unwrap();
     /// ```
     pub fn remaining(&self) -> Duration {
+        if self.keeper.is_inherited() {
+            return Duration::ZERO;
+        }
         self.leases().map(|lease| lease.remaining(Moment::now())).min().unwrap_or_default()
     }
 
@@ -421,6 +440,7 @@ impl LockGuard {
     /// ```
     #[doc(alias = "extend")]
     pub async fn renew(&self) -> Result<(), LockError> {
+        self.ensure_not_inherited()?;
         if let Some(below) = &self.below {
             Box::pin(below.renew()).await?;
         }

@@ -77,6 +77,7 @@ impl LockGuard {
     #[expect(clippy::manual_async_fn, reason = "declares `Send`")]
     fn releasing(mut self) -> impl Future<Output = Result<(), LockError>> + Send {
         async move {
+            self.ensure_not_inherited()?;
             self.ensure_runtime("release")?;
             if self.below.is_some() {
                 // Release all keys concurrently.
@@ -121,6 +122,7 @@ impl LockGuard {
     /// ```
     #[track_caller]
     pub fn blocking_release(self) -> Result<(), LockError> {
+        self.ensure_not_inherited()?;
         let (key, manager) = (self.key().to_owned(), Arc::clone(&self.keeper.manager));
         // The task only takes the guard when it starts, so a runtime that never starts it leaves the guard for the
         // next runtime.
@@ -185,7 +187,7 @@ impl LockGuard {
     }
 
     async fn finish_key(&self) {
-        if self.is_release_started() {
+        if self.is_release_started() || self.keeper.is_inherited() {
             return;
         }
         let (lease, now) = (&self.lease, Moment::now());
@@ -222,6 +224,9 @@ impl LockGuard {
 
     /// Releases all keys without waiting for the store's responses.
     pub(crate) fn release_all_in_background(self) {
+        if self.keeper.is_inherited() {
+            return;
+        }
         self.guards().for_each(|guard| guard.release_in_background(Moment::now()));
     }
 

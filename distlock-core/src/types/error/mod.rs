@@ -449,6 +449,8 @@ pub enum LostReason {
     ///
     /// Usually the program is exiting. To let running work finish first, call
     /// [`drain`](crate::LockManager::drain) instead of [`shutdown`](crate::LockManager::shutdown).
+    ///
+    /// A guard that a forked child has inherited also reports this reason, because that runtime stays in the parent.
     #[error("the lock manager or its runtime was shut down")]
     Shutdown,
 }

@@ -3,12 +3,14 @@
 //!
 //! With a second argument, `drop` or `drain`, it prints whether children exit after doing that to what they inherit.
 //! With `store`, it prints whether the file that shows its life outlasts a child that drops the `file://` store.
+//! With `guard`, it prints what an inherited guard reports in a child.
 
 use std::time::Duration;
 
 use distlock::{Key, LockManager, OwnerToken, Store, store::FileStore};
 use tokio::runtime::{Builder, Runtime};
 
+mod guard;
 mod inherited;
 
 const WORKERS: usize = 3;
@@ -17,6 +19,10 @@ fn main() {
     let url = std::env::args().nth(1).expect("the URL of a store");
     if std::env::args().nth(2).is_some_and(|mode| mode == "store") {
         println!("the parent's file is still locked: {}", presence_outlasts_a_child(&url));
+        return;
+    }
+    if std::env::args().nth(2).is_some_and(|mode| mode == "guard") {
+        guard::report(&url);
         return;
     }
     if let Some(ending) = std::env::args().nth(2) {

@@ -55,3 +55,24 @@ fn on_the_file_store_a_child_that_drains_and_drops_what_it_inherited_does_not_ha
 fn a_child_that_drops_a_file_store_neither_unlocks_nor_deletes_its_parents_file() {
     prints_on_files(&["store"], "the parent's file is still locked: true");
 }
+
+#[test]
+fn an_inherited_guard_is_lost_in_the_child_and_held_in_the_parent() {
+    let expected = [
+        "the run that forked is lost: true",
+        "is held: false",
+        "remaining: 0ns",
+        "lost returns: true",
+        "a new run is lost: true, and has run: false",
+        "a pending call is lost: true",
+        "a renewal is lost: true",
+        "a release is lost: true",
+        "the parent has its locks: true",
+    ];
+    let (server, directory) = (RedisServer::start(), TempDir::new());
+    for url in [format!("{}?response_timeout=20s", directory.lock_url()), server.url()] {
+        let output = Command::new(env!("CARGO_BIN_EXE_prefork")).args([&url, "guard"]).output().unwrap();
+        let (text, errors) = (String::from_utf8(output.stdout).unwrap(), output.stderr);
+        assert_eq!(Vec::from_iter(text.lines()), expected, "{url}: {}", String::from_utf8_lossy(&errors));
+    }
+}
