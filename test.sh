@@ -108,6 +108,8 @@ install_servers() {
     install pgrep procps procps procps-ng proctools
     # The file store's tests watch its system calls, and make them fail.
     [ "$(uname)" != Linux ] || install strace strace strace strace strace
+    # They also mount a directory through FUSE.
+    [ "$(uname)" != Linux ] || install bindfs bindfs bindfs bindfs bindfs
 }
 
 # run CARGO_ARGUMENTS.. [-- FILTERS..]
@@ -168,6 +170,11 @@ suite() {
     # The doctests run even if a test has failed, so that one run reports every failure.
     local failed=()
     step run || failed+=(tests)
+    if [ "$(id -u)" = 0 ]; then
+        step cargo test "${packages[@]}" --test locking file::as_root -- --ignored || failed+=(file::as_root)
+    else
+        echo "SKIPPED: the tests in tests/file/as_root.rs need root"
+    fi
     step cargo test "${packages[@]}" --doc --no-fail-fast || failed+=(doctests)
     [ ${#failed[@]} = 0 ] || {
         echo "test.sh: these steps failed: ${failed[*]}" >&2

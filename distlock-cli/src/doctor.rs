@@ -163,6 +163,7 @@ fn row(check: &Check) -> Row {
         CheckSubject::Directory => "directory",
         CheckSubject::FileSystem => "file system",
         CheckSubject::Files => "files",
+        CheckSubject::Takeover => "takeover",
         _ => "other",
     };
     Row { name, state: check.state, finding: with_cli_names(&check.finding) }

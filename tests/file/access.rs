@@ -40,18 +40,6 @@ async fn a_new_directory_is_private_and_files_copy_the_permissions_of_an_existin
     }
 }
 
-/// Without root, both processes have the same user, and this only shows that they share the directory.
-#[tokio::test]
-async fn root_does_not_lock_the_owner_of_the_directory_out() {
-    let directory = TempDir::new();
-    fs::create_dir(directory.locks()).unwrap();
-    if user_id() == 0 {
-        chown(directory.locks(), Some(NOBODY), Some(NOBODY)).unwrap();
-    }
-    connect(&directory).await.lock("k").run(async {}).await.unwrap();
-    assert_eq!(lock_unprivileged(&directory), "ran");
-}
-
 #[tokio::test]
 async fn a_directory_of_another_user_is_reported_with_its_owner() {
     let directory = TempDir::new();
@@ -63,19 +51,6 @@ async fn a_directory_of_another_user_is_reported_with_its_owner() {
     let owner = format!("`{}` belongs to user {} and group", directory.locks().display(), user_id());
     assert!(outcome.starts_with("Refused") && outcome.contains(&owner), "{outcome}");
     assert!(outcome.contains(&format!("mode {mode:o}; run as the owner of the lock directory")), "{outcome}");
-}
-
-/// Without root, both processes have the same user, and this only shows that they share the directory.
-#[tokio::test]
-async fn a_directory_that_root_creates_goes_to_the_owner_of_its_parent_unless_that_is_sticky() {
-    let owner = if user_id() == 0 { NOBODY } else { user_id() };
-    for (mode, expected) in [(0o755, owner), (0o1777, user_id())] {
-        let directory = TempDir::new();
-        chown(directory.path(), Some(owner), None).unwrap();
-        set_mode(directory.path(), mode);
-        connect(&directory).await;
-        assert_eq!(fs::metadata(directory.locks()).unwrap().uid(), expected);
-    }
 }
 
 #[tokio::test]
@@ -115,11 +90,6 @@ async fn a_diagnosis_finds_a_directory_that_its_users_cannot_share() {
     let (state, finding) = check_after("chgrp -R $(id -g) .; chmod g+rwx .").await;
     assert!(state == CheckState::Weak && finding.contains("chmod -R ug+rwX"), "{finding}");
     assert_eq!(check_after("chmod -R ug+rwX .").await.0, CheckState::Ok);
-    // Only root can give a directory to a group that its owner is not in. A unit test covers the rule.
-    if user_id() == 0 && cfg!(target_os = "linux") {
-        let (state, finding) = check_after(&format!("chown -R {NOBODY}:0 .")).await;
-        assert!(state == CheckState::Weak && finding.contains("is not in its group"), "{finding}");
-    }
 }
 
 #[tokio::test]

@@ -8,6 +8,7 @@ use distlock::{Key, LockError, LockManager, LockManagerBuilder, StoreErrorKind, 
 use test_support::TempDir;
 
 mod access;
+mod as_root;
 mod child;
 #[cfg(target_os = "linux")]
 mod cleaners;
@@ -26,6 +27,8 @@ mod soak;
 #[cfg(target_os = "linux")]
 mod system_calls;
 mod takeover;
+#[cfg(target_os = "linux")]
+mod unshared_locks;
 mod waiters;
 
 /// The limit for anything that should happen promptly.

@@ -26,21 +26,38 @@ use super::{
 };
 
 /// A process that holds or waits for the key `k`. Dropping the handle kills it.
-struct Process(Child);
+pub(super) struct Process(Child);
 
 impl Process {
     /// Starts the process, and returns when it holds its lock.
     fn holding(directory: &TempDir, kind: &str) -> Self {
-        let mut process = Self::start(directory, kind);
+        Self::holding_at(Command::new(env::current_exe().unwrap()), &directory.lock_url(), kind)
+    }
+
+    /// Like [`holding`](Self::holding), with a `command` that starts the test binary.
+    pub(super) fn holding_at(command: Command, url: &str, kind: &str) -> Self {
+        let mut process = Self::start_at(command, url, kind);
         let mut lines = BufReader::new(process.0.stdout.as_mut().unwrap()).lines();
         assert!(lines.any(|line| line.unwrap().ends_with("holding")), "the {kind} has exited");
         process
     }
 
+    /// Tries the lock once, in a process that `command` starts.
+    #[cfg(target_os = "linux")]
+    pub(super) fn finds_key_busy(command: Command, url: &str) -> bool {
+        let mut process = Self::start_at(command, url, "attempt");
+        let output = io::read_to_string(process.0.stdout.take().unwrap()).unwrap();
+        assert!(process.0.wait().unwrap().success() && output.contains("is busy: "), "{output}");
+        output.contains("is busy: true")
+    }
+
     fn start(directory: &TempDir, kind: &str) -> Self {
-        let mut command = Command::new(env::current_exe().unwrap());
+        Self::start_at(Command::new(env::current_exe().unwrap()), &directory.lock_url(), kind)
+    }
+
+    fn start_at(mut command: Command, url: &str, kind: &str) -> Self {
         command.args(["--exact", "file::takeover::main", "--ignored", "--nocapture"]);
-        let url = format!("{}?response_timeout={}s", directory.lock_url(), TIMEOUT.as_secs());
+        let url = format!("{url}?response_timeout={}s", TIMEOUT.as_secs());
         command.env("DISTLOCK_HOLDER_URL", url).env("DISTLOCK_HOLDER_KIND", kind);
         Self(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap())
     }
@@ -101,6 +118,7 @@ async fn main() {
     };
     let request = locks.lock("k").wait(LONG);
     let guard = match kind {
+        "attempt" => return println!("is busy: {}", is_busy(&locks).await),
         "lock" => request.acquire().await,
         "permit" => request.permits(2).acquire().await,
         "reader" => request.shared().acquire().await,
@@ -143,7 +161,7 @@ async fn main() {
     process::exit(0);
 }
 
-async fn is_busy(locks: &LockManager) -> bool {
+pub(super) async fn is_busy(locks: &LockManager) -> bool {
     let guard = locks.lock("k").try_acquire().await.unwrap();
     let Some(guard) = guard else { return true };
     guard.release().await.unwrap();
@@ -154,7 +172,7 @@ async fn wait_for_waiters(locks: &LockManager, count: u64) {
     eventually(TIMEOUT, async || locks.inspect("k").await.unwrap().unwrap().waiters == Some(count)).await;
 }
 
-fn presence_files(directory: &TempDir) -> Vec<PathBuf> {
+pub(super) fn presence_files(directory: &TempDir) -> Vec<PathBuf> {
     fs::read_dir(directory.locks().join("alive")).unwrap().map(|file| file.unwrap().path()).collect()
 }
 

@@ -110,3 +110,36 @@ async fn doctor_finds_a_damaged_file() {
     fs::write(directory.locks().join("shards/00"), "garbage").unwrap();
     assert_eq!(files().await, (1, "broken".to_owned()));
 }
+
+/// Runs `doctor` in a shell with its own mounts, after `prefix`. Returns the state and the finding of `takeover`.
+#[cfg(target_os = "linux")]
+fn takeover_check(directory: &TempDir, prefix: &str) -> (String, String) {
+    let script = format!(
+        r#"{prefix} "$0" --url 'file:view/locks?response_timeout=20s' doctor --json
+           status=$?; umount --quiet --lazy view; exit $status"#
+    );
+    fs::create_dir_all(directory.path().join("view")).unwrap();
+    let mut command = std::process::Command::new("unshare");
+    command.args(["--map-root-user", "--mount", "sh", "-c", &script, env!("CARGO_BIN_EXE_distlock")]);
+    let output = command.current_dir(directory.path()).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+    let check = report["checks"].as_array().unwrap().iter().find(|check| check["check"] == "takeover");
+    let check = check.unwrap_or_else(|| panic!("{report}"));
+    ["state", "finding"].map(|field| check[field].as_str().unwrap().to_owned()).into()
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn doctor_reports_whether_the_takeover_works_and_why_not() {
+    for (prefix, expected, reason) in [
+        ("", "ok", "are free at once"),
+        ("mkdir -m 700 view/locks &&", "ok", "are free at once"),
+        ("mkdir disk && bindfs --no-allow-other disk view &&", "weak", "virtual file system (fuse"),
+        ("strace -f -o trace -e inject=flock:retval=0", "weak", "can be locked again"),
+        ("mount -t tmpfs tmpfs /proc/sys &&", "weak", "boot ID"),
+    ] {
+        let (state, finding) = takeover_check(&TempDir::new(), prefix);
+        assert!(state == expected && finding.contains(reason), "{prefix}: {state}: {finding}");
+    }
+}

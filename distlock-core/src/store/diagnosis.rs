@@ -107,6 +107,8 @@ pub enum CheckSubject {
     FileSystem,
     /// Whether the lease files of a `file://` store are intact, writable and not blocked by a stopped process.
     Files,
+    /// Whether a `file://` store frees the locks of a dead process at once, instead of after their TTL.
+    Takeover,
 }
 
 /// The outcome of a [`Check`], ordered from best to worst.

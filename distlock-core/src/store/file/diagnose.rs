@@ -3,7 +3,7 @@
 use std::{
     fs::File,
     io::ErrorKind,
-    path::{Path, PathBuf},
+    path::PathBuf,
     thread,
     time::{Duration, Instant},
 };
@@ -11,8 +11,10 @@ use std::{
 use super::{
     directory::{Directory, Staged},
     errors,
-    mounts::{self, Mount},
-    platform, records,
+    mounts::{self, Location, Mount},
+    platform,
+    presence::{self, Obstacle},
+    records,
     shard::{Access, Shard},
 };
 use crate::{
@@ -30,23 +32,18 @@ pub(super) struct Scope {
 }
 
 impl Scope {
-    pub(super) fn of(root: &Path) -> Self {
-        let resolved = root
-            .canonicalize()
-            .ok()
-            .or_else(|| Some(root.parent()?.canonicalize().ok()?.join(root.file_name()?)));
-        let path = resolved.unwrap_or_else(|| root.to_owned());
-        let mount = Mount::of(&path);
+    pub(super) fn of(Location { path, mount }: &Location) -> Self {
         let mut risks = Vec::new();
         if let Some(risk) = mount.as_ref().and_then(Mount::risk) {
             risks.push(Check::new(CheckSubject::FileSystem, CheckState::Weak, risk));
         }
-        if platform::is_world_writable(&path) {
+        if platform::is_world_writable(path) {
             let risk = "every user can write to the directory, and so can break its locks; use a separate \
                         directory with mode 700, or 2770 for a group";
             risks.push(Check::new(CheckSubject::Directory, CheckState::Weak, risk));
         }
-        Self { path, file_system: mount.map(|mount| mount.file_system), risks }
+        let file_system = mount.as_ref().map(|mount| mount.file_system.clone());
+        Self { path: path.clone(), file_system, risks }
     }
 }
 
@@ -59,11 +56,15 @@ pub(super) fn diagnose(directory: &Directory, timeout: Duration) -> Vec<Check> {
             errors::with_access_advice(error, &directory.root).to_string(),
         )
     };
-    let access = match check_access(directory) {
-        Ok(finding) => Check::new(CheckSubject::Directory, CheckState::Ok, finding),
+    let (access, has_effective_locks) = match check_access(directory) {
+        Ok((finding, has_effective_locks)) => {
+            (Check::new(CheckSubject::Directory, CheckState::Ok, finding), has_effective_locks)
+        }
         Err(error) => return vec![broken(CheckSubject::Directory, error)],
     };
-    let Scope { path, file_system, risks: mut checks } = Scope::of(&directory.root);
+    // The directory may not exist yet, so the store must not remember this lookup.
+    let location = Location::of(&directory.root);
+    let Scope { path, file_system, risks: mut checks } = Scope::of(&location);
     #[cfg(unix)]
     if checks.iter().all(|check| check.subject != CheckSubject::Directory) {
         let problem = super::sharing::problem_of(directory);
@@ -88,6 +89,7 @@ pub(super) fn diagnose(directory: &Directory, timeout: Duration) -> Vec<Check> {
                        a disk if you use `once`";
         checks.push(Check::new(CheckSubject::Persistence, CheckState::Weak, finding));
     }
+    checks.push(check_takeover(&location, has_effective_locks));
     let deadline = Instant::now() + timeout;
     let failures = (0..=u8::MAX).filter_map(|number| check_shard(directory, number, deadline, timeout).err());
     checks.extend(failures.map(|error| broken(CheckSubject::Files, error)));
@@ -108,6 +110,15 @@ pub(super) fn diagnose(directory: &Directory, timeout: Duration) -> Vec<Check> {
     checks
 }
 
+fn check_takeover(location: &Location, has_effective_locks: bool) -> Check {
+    let obstacle = Obstacle::at(location).or((!has_effective_locks).then_some(Obstacle::IneffectiveLocks));
+    let (state, finding) = match obstacle {
+        Some(obstacle) => (CheckState::Weak, obstacle.to_string()),
+        None => (CheckState::Ok, "the locks of a dead process are free at once".to_owned()),
+    };
+    Check::new(CheckSubject::Takeover, state, finding)
+}
+
 /// Reads the completion records until `deadline`. Returns each shard's first error, and whether the time was enough.
 fn check_records(directory: &Directory, deadline: Instant) -> (Vec<StoreError>, bool) {
     let mut failures = Vec::new();
@@ -122,7 +133,8 @@ fn check_records(directory: &Directory, deadline: Instant) -> (Vec<StoreError>, 
     (failures, true)
 }
 
-fn check_access(directory: &Directory) -> Result<&'static str, StoreError> {
+/// Returns the finding, and whether a file lock has any effect.
+fn check_access(directory: &Directory) -> Result<(&'static str, bool), StoreError> {
     directory.check_version()?;
     let (place, finding) = if directory.root.is_dir() {
         (&*directory.root, "this user can create and lock files in the directory")
@@ -133,11 +145,12 @@ fn check_access(directory: &Directory) -> Result<&'static str, StoreError> {
         let parent = parent.ok_or_else(|| errors::missing_parent(&directory.root))?;
         (parent, "the directory does not exist yet, and the first lock creates it")
     };
-    Staged::new(place, place, b"doctor")?.lock()?;
+    let staged = Staged::new(place, place, b"doctor")?;
+    let _locked = staged.lock()?;
     for subdirectory in directory.subdirectories() {
         Staged::new(&subdirectory, place, b"doctor")?;
     }
-    Ok(finding)
+    Ok((finding, presence::is_locked(staged.path())?))
 }
 
 fn check_shard(

@@ -4,7 +4,10 @@ use std::{
     fs::{self, File},
     io::{self, ErrorKind, Read, Write},
     path::{Path, PathBuf},
-    sync::{OnceLock, atomic::AtomicU64},
+    sync::{
+        OnceLock,
+        atomic::{AtomicBool, AtomicU64},
+    },
     time::{Duration, Instant, SystemTime},
 };
 
@@ -12,6 +15,7 @@ use super::{
     anchor::Anchor,
     errors,
     format::{MAGIC, VERSION},
+    mounts::Location,
     platform,
 };
 use crate::{
@@ -43,6 +47,9 @@ pub(super) struct Directory {
     /// Whether the store is only used to look at locks, and so must not create the directory.
     pub(super) is_observer: bool,
     is_prepared: OnceLock<()>,
+    location: OnceLock<Location>,
+    /// Set once this store's [presence file](super::presence) has turned out not to be locked.
+    pub(super) has_ineffective_locks: AtomicBool,
     pub(super) anchor: Anchor,
     /// For each shard: when the latest successful [test for room](super::records::check_room) began.
     pub(super) had_room_at: Mutex<HashMap<u8, Instant>>,
@@ -65,12 +72,23 @@ impl Directory {
             root,
             is_observer,
             is_prepared: OnceLock::new(),
+            location: OnceLock::new(),
+            has_ineffective_locks: AtomicBool::new(false),
             anchor: Anchor::default(),
             had_room_at: Mutex::default(),
             swept_in_vain_at: Mutex::default(),
             reserved_up_to: AtomicU64::new(0),
             shards_ahead: Mutex::default(),
         }
+    }
+
+    /// Returns where the directory was at the first call, which must come after [`prepare`](Self::prepare).
+    pub(super) fn location(&self) -> &Location {
+        self.location.get().unwrap_or_else(|| {
+            // The lookup stays outside `get_or_init`, where a child that is forked meanwhile would wait forever.
+            let location = Location::of(&self.root);
+            self.location.get_or_init(|| location)
+        })
     }
 
     pub(super) fn version_file(&self) -> PathBuf {
@@ -294,6 +312,10 @@ impl Staged {
             .and_then(|()| file.write_all(contents));
         written.map_err(|error| errors::io("write", &name.0, error))?;
         Ok(Self { file, name })
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.name.0
     }
 
     /// Syncs the file and closes it, so that any number of files can wait for their names.

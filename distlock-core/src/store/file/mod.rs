@@ -5,12 +5,13 @@
 //!
 //! The modules, from the top down:
 //! - [`client`] sends operations to the [`worker`] thread, which also polls for each waiter's [`watch`].
-//! - [`diagnose`] checks the directory, `sharing` its permissions, and [`mounts`] finds its file system.
+//! - [`diagnose`] checks the directory, and `sharing` its permissions.
 //! - [`recovery`] repairs a directory that is full, or that a cleaner has emptied.
 //! - [`state`] is a shard in memory, and [`shard`] is its file.
 //! - [`takeover`] removes the leases of dead processes, whose death [`presence`] proves.
 //! - [`records`] has the completion records, and [`reservations`] protects fencing tokens from a power failure.
 //! - [`directory`] has the layout, and creates files. Its [`anchor`] shows whether it was deleted.
+//! - [`mounts`] finds the directory's file system.
 //! - [`format`](mod@format) has the files' bytes, with their [`owner`] tokens and the times of the [`clock`].
 //! - [`url`], [`errors`] and [`platform`] are self-contained.
 
@@ -111,7 +112,7 @@ async fn probe(client: Arc<Client>, is_observer: bool) -> Result<(), StoreError>
                 staged => drop(staged?.lock()?),
             }
         }
-        Ok(Scope::of(&directory.root))
+        Ok(Scope::of(directory.location()))
     };
     let Scope { path, file_system, risks } = client.run_unlocked(check).await?;
     let path = path.display().to_string();

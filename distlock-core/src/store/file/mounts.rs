@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    path::{Component, Path, Prefix},
+    path::{Component, Path, PathBuf, Prefix},
 };
 
 /// File systems on which locks may not exclude the other processes that see the same files.
@@ -25,22 +25,64 @@ const REMOTE: [&str; 16] = [
     "virtiofs",
 ];
 
+/// Where a lock directory really is.
+pub(super) struct Location {
+    /// The directory, with symbolic links resolved.
+    pub(super) path: PathBuf,
+    pub(super) mount: Option<Mount>,
+}
+
+impl Location {
+    /// Finds the directory, or the place where it would be created.
+    pub(super) fn of(root: &Path) -> Self {
+        let resolved = root
+            .canonicalize()
+            .ok()
+            .or_else(|| Some(root.parent()?.canonicalize().ok()?.join(root.file_name()?)));
+        let path = resolved.unwrap_or_else(|| root.to_owned());
+        Self { mount: Mount::of(&path), path }
+    }
+}
+
 /// The mount that has a directory.
 pub(super) struct Mount {
     /// The type, such as `ext4`.
     pub(super) file_system: String,
+    /// Whether it is a network or FUSE file system, whose file locks may not reach other mounts of the same files.
+    pub(super) is_remote: bool,
     /// Whether systemd has mounted it for one service with `PrivateTmp`.
     is_private_tmp: bool,
 }
 
 impl Mount {
+    fn new(file_system: String) -> Self {
+        // Linux has `fuse`, `fuseblk` and `fuse.NAME`, and macOS has `macfuse` and `osxfuse`.
+        let is_remote = REMOTE.contains(&&*file_system) || file_system.contains("fuse");
+        Self { file_system, is_remote, is_private_tmp: false }
+    }
+
     /// Returns the mount that has this canonical path, if the system reports it.
-    pub(super) fn of(path: &Path) -> Option<Self> {
+    fn of(path: &Path) -> Option<Self> {
         if let Some(Component::Prefix(prefix)) = path.components().next() {
             return matches!(prefix.kind(), Prefix::UNC(..) | Prefix::VerbatimUNC(..))
-                .then(|| Self { file_system: "smb".to_owned(), is_private_tmp: false });
+                .then(|| Self::new("smb".to_owned()));
+        }
+        #[cfg(target_os = "macos")]
+        if let Some(mount) = path.ancestors().find_map(Self::from_statfs) {
+            return Some(mount);
         }
         Self::find(&String::from_utf8_lossy(&fs::read("/proc/self/mountinfo").ok()?), path)
+    }
+
+    #[cfg(target_os = "macos")]
+    fn from_statfs(path: &Path) -> Option<Self> {
+        /// From `<sys/mount.h>`. rustix does not export it.
+        const MNT_LOCAL: u32 = 0x1000;
+        let status = rustix::fs::statfs(path).ok()?;
+        let name = status.f_fstypename.into_iter().take_while(|&byte| byte != 0);
+        let mut mount = Self::new(name.map(|byte| char::from(byte.cast_unsigned())).collect());
+        mount.is_remote |= status.f_flags & MNT_LOCAL == 0;
+        Some(mount)
     }
 
     fn find(mountinfo: &str, path: &Path) -> Option<Self> {
@@ -50,7 +92,7 @@ impl Mount {
             let mount_point = fields.next()?.replace(r"\040", " ").replace(r"\134", r"\");
             let file_system = fields.skip_while(|field| *field != "-").nth(1)?.to_owned();
             path.starts_with(&mount_point)
-                .then_some((mount_point.len(), Self { file_system, is_private_tmp }))
+                .then_some((mount_point.len(), Self { is_private_tmp, ..Self::new(file_system) }))
         });
         // Of several mounts at one place, this returns the last, which hides the others.
         candidates.max_by_key(|(depth, _)| *depth).map(|(_, mount)| mount)
@@ -58,35 +100,30 @@ impl Mount {
 
     /// Explains why the mount may not give mutual exclusion, if there is a reason.
     pub(super) fn risk(&self) -> Option<String> {
+        let file_system = &*self.file_system;
         if self.is_private_tmp {
             let risk = "the directory is private to this systemd service (PrivateTmp), so its locks do not exclude \
                         other processes that use the same path; use a directory outside /tmp and /var/tmp";
-            return Some(risk.to_owned());
+            Some(risk.to_owned())
+        } else if ["overlay", "aufs", "fuse.fuse-overlayfs"].contains(&file_system) {
+            Some(format!(
+                "the directory is on a container's private file system ({file_system}), so its locks do not exclude \
+                 other containers; mount the same volume in each container"
+            ))
+        } else if self.is_remote {
+            Some(format!(
+                "the directory is on a network or virtual file system ({file_system}), where two processes may hold \
+                 the same lock; use a local disk or a named Docker volume, or Redis or PostgreSQL for several machines"
+            ))
+        } else {
+            None
         }
-        risk_of(&self.file_system)
     }
 }
 
 /// Returns whether a service with `PrivateTmp` has another directory at this path.
 pub(super) fn is_temporary(path: &Path) -> bool {
     ["/tmp", "/var/tmp"].iter().any(|temporary| path.starts_with(temporary))
-}
-
-/// Explains why a file system may not give mutual exclusion, if there is a reason.
-fn risk_of(file_system: &str) -> Option<String> {
-    if ["overlay", "aufs", "fuse.fuse-overlayfs"].contains(&file_system) {
-        Some(format!(
-            "the directory is on a container's private file system ({file_system}), so its locks do not exclude \
-             other containers; mount the same volume in each container"
-        ))
-    } else if REMOTE.contains(&file_system) || file_system.starts_with("fuse") {
-        Some(format!(
-            "the directory is on a network or virtual file system ({file_system}), where two processes may hold \
-             the same lock; use a local disk or a named Docker volume, or Redis or PostgreSQL for several machines"
-        ))
-    } else {
-        None
-    }
 }
 
 pub(super) fn is_in_memory(file_system: &str) -> bool {
@@ -113,6 +150,7 @@ mod tests {
         ] {
             let mount = Mount::find(MOUNTS, Path::new(path)).unwrap();
             assert_eq!(mount.file_system, file_system);
+            assert_eq!(mount.is_remote, !["overlay", "ext4"].contains(&file_system));
             let found = mount.risk();
             assert_eq!(found.is_some(), risk.is_some(), "{path}");
             assert!(found.unwrap_or_default().contains(risk.unwrap_or_default()), "{path}");

@@ -5,21 +5,26 @@
 //! and whoever can lock that file may remove them. No process IDs are involved, so namespaces and reused IDs do not
 //! matter.
 //!
+//! That only works between processes that share their file locks. A store that meets an [`Obstacle`] has no file, and
+//! takes no other process for dead.
+//!
 //! **The descriptor is only ever closed, and never unlocked.** An unlock would also apply to every process that shares
 //! the descriptor, such as the parent of a forked child.
 
 use std::{
-    fs::{self, File},
+    fmt,
+    fs::{self, File, TryLockError},
     io, mem,
     path::{Path, PathBuf},
-    sync::{Arc, Weak},
+    sync::{Arc, Weak, atomic::Ordering},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use tokio::time::Instant;
 
-use super::{clock, directory::Directory, format::Mark, platform};
+use super::{clock, directory::Directory, errors, format::Mark, mounts::Location, platform};
 use crate::{
+    telemetry::events,
     types::error::StoreError,
     util::{sync::Mutex, sys},
 };
@@ -32,6 +37,57 @@ const KEEP_SLACK: Duration = Duration::from_secs(10);
 
 /// The presences of all file stores in this process.
 static ALL: Mutex<Vec<Weak<Presence>>> = Mutex::new(Vec::new());
+
+/// A reason why an unlocked file does not prove that its process has ended.
+pub(super) enum Obstacle<'a> {
+    /// A sandbox with its own boot ID may have its own file locks too, so the IDs must be comparable.
+    NoBootId,
+    UnknownFileSystem,
+    /// Two mounts can show one file with the same inode number, and keep separate locks for it.
+    Remote {
+        file_system: &'a str,
+    },
+    /// A lock succeeds without effect, or is a POSIX record lock, which ends when any descriptor is closed.
+    IneffectiveLocks,
+}
+
+impl<'a> Obstacle<'a> {
+    /// Returns the obstacle that shows without locking a file, if there is one.
+    pub(super) fn at(location: &'a Location) -> Option<Self> {
+        match &location.mount {
+            _ if !platform::can_compare_boots() => Some(Self::NoBootId),
+            Some(mount) => mount.is_remote.then_some(Self::Remote { file_system: &mount.file_system }),
+            // Windows only reports a mount for a network path, and other systems may report none at all.
+            None => cfg!(target_os = "linux").then_some(Self::UnknownFileSystem),
+        }
+    }
+}
+
+impl fmt::Display for Obstacle<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a dead process keeps its locks until their TTL expires, because ")?;
+        match self {
+            Self::NoBootId => f.write_str("this process cannot read the boot ID; give it access to /proc/sys"),
+            Self::UnknownFileSystem => f.write_str(
+                "/proc/self/mountinfo does not list the directory's file system; in a chroot, bind-mount the directory",
+            ),
+            Self::Remote { file_system } => write!(
+                f,
+                "the directory is on a network or virtual file system ({file_system}); use a local disk or a named \
+                 Docker volume"
+            ),
+            Self::IneffectiveLocks => f.write_str(
+                "a locked file in the directory can be locked again, so two processes may also hold the same lock; \
+                 use a file system that supports `flock`",
+            ),
+        }
+    }
+}
+
+/// Returns whether the store offers and accepts proof of death.
+fn uses_proof(directory: &Directory) -> bool {
+    !directory.has_ineffective_locks.load(Ordering::Relaxed) && Obstacle::at(directory.location()).is_none()
+}
 
 /// One store's file in `alive/`.
 #[derive(Default)]
@@ -68,10 +124,13 @@ impl Presence {
         let mut inner = self.0.lock();
         if !inner.is_final && inner.checked_at.is_none_or(|at| at.elapsed() >= CHECK_INTERVAL) {
             inner.checked_at = Some(std::time::Instant::now());
-            if platform::can_compare_boots() && !inner.file.as_ref().is_some_and(|own| own.path.exists()) {
-                sweep(&directory.alive());
-                if let Some(old) = mem::replace(&mut inner.file, OwnFile::create(directory).ok()) {
+            if uses_proof(directory) && !inner.file.as_ref().is_some_and(|own| own.path.exists()) {
+                if let Some(old) = mem::replace(&mut inner.file, OwnFile::create(directory).ok().flatten()) {
                     old.delete();
+                }
+                // Creating the file has tested the file locks, on which the sweep relies too.
+                if uses_proof(directory) {
+                    sweep(&directory.alive());
                 }
             }
         }
@@ -104,7 +163,8 @@ impl Presence {
 }
 
 impl OwnFile {
-    fn create(directory: &Directory) -> Result<Self, StoreError> {
+    /// Returns `None` if the file turns out not to be locked.
+    fn create(directory: &Directory) -> Result<Option<Self>, StoreError> {
         let (id, _) = sys::random_uuid().as_u64_pair();
         let path = directory.prepare_alive()?.join(file_name(id));
         // The file is locked before it gets its name, so nobody ever finds it unlocked.
@@ -112,7 +172,17 @@ impl OwnFile {
         let file = staged.lock()?;
         staged.replace(&path)?;
         let mark = Mark { boot: platform::boot_id(), id, inode: platform::inode(&file).unwrap_or_default() };
-        Ok(Self { file, path, mark, kept_until: clock::now() })
+        let own = Self { file, path, mark, kept_until: clock::now() };
+        let tested = is_locked(&own.path);
+        if matches!(tested, Ok(true)) {
+            return Ok(Some(own));
+        }
+        own.delete();
+        tested?;
+        directory.has_ineffective_locks.store(true, Ordering::Relaxed);
+        let path = directory.location().path.display().to_string();
+        events::unsafe_lock_directory(&path, &Obstacle::IneffectiveLocks.to_string());
+        Ok(None)
     }
 
     fn delete(self) {
@@ -131,7 +201,7 @@ fn file_name(id: u64) -> String {
 /// Returns whether every process that had the marked file open has certainly ended.
 pub(super) fn has_ended(directory: &Directory, mark: Mark) -> bool {
     // A sandbox with its own boot ID may have its own file locks too, and would find every file unlocked.
-    if mark.boot != platform::boot_id() || !platform::can_compare_boots() {
+    if mark.boot != platform::boot_id() || !uses_proof(directory) {
         return false;
     }
     let path = directory.alive().join(file_name(mark.id));
@@ -142,6 +212,15 @@ pub(super) fn has_ended(directory: &Directory, mark: Mark) -> bool {
     // last handle is closed, but does not open it.
     drop(file);
     is_original && File::open(path).is_ok()
+}
+
+/// Returns whether a file that this process has locked also looks locked through another descriptor.
+pub(super) fn is_locked(path: &Path) -> Result<bool, StoreError> {
+    match File::open(path).map_err(|error| errors::io("open", path, error))?.try_lock_shared() {
+        Ok(()) => Ok(false),
+        Err(TryLockError::WouldBlock) => Ok(true),
+        Err(TryLockError::Error(error)) => Err(errors::io("lock", path, error)),
+    }
 }
 
 /// The lock is shared, so that several processes can test one file at the same time.

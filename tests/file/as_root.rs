@@ -1,0 +1,52 @@
+//! What takes two users, and therefore root. `./test.sh` runs these tests if it is root, and otherwise reports them as
+//! skipped.
+
+use std::{
+    fs::{self, Permissions},
+    os::unix::fs::{MetadataExt, PermissionsExt, chown},
+};
+
+use test_support::{NOBODY, TempDir, unprivileged, user_id};
+
+use super::{child, connect};
+
+fn directory_of_root() -> TempDir {
+    assert_eq!(user_id(), 0, "this test needs root");
+    TempDir::new()
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn root_does_not_lock_the_owner_of_the_directory_out() {
+    let directory = directory_of_root();
+    fs::create_dir(directory.locks()).unwrap();
+    chown(directory.locks(), Some(NOBODY), Some(NOBODY)).unwrap();
+    connect(&directory).await.lock("k").run(async {}).await.unwrap();
+    assert_eq!(child::lock(unprivileged(child::program()), &directory.lock_url()), "ran");
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_directory_that_root_creates_goes_to_the_owner_of_its_parent_unless_that_is_sticky() {
+    for (mode, expected) in [(0o755, NOBODY), (0o1777, 0)] {
+        let directory = directory_of_root();
+        chown(directory.path(), Some(NOBODY), None).unwrap();
+        fs::set_permissions(directory.path(), Permissions::from_mode(mode)).unwrap();
+        connect(&directory).await;
+        assert_eq!(fs::metadata(directory.locks()).unwrap().uid(), expected);
+    }
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_diagnosis_finds_an_owner_outside_the_group_of_the_directory() {
+    use distlock::{CheckState, CheckSubject};
+
+    let directory = directory_of_root();
+    let locks = connect(&directory).await;
+    child::shell(&directory.locks(), &format!("chmod -R ug+rwX .; chown -R {NOBODY}:0 ."));
+    let diagnosis = locks.diagnose().await;
+    let check = diagnosis.servers[0].check(CheckSubject::Directory).unwrap();
+    assert!(check.state == CheckState::Weak && check.finding.contains("is not in its group"), "{check:?}");
+}
