@@ -119,6 +119,7 @@ async fn job() -> Result<(), LockError> {
 /// Not a test: the `main` of a program that gives a call up, and ends. It is this test binary again, with the
 /// URL in its environment.
 #[tokio::test]
+#[ignore = "a child process of another test"]
 async fn helper_program() {
     let Ok(url) = env::var("PROGRAM_URL") else { return };
     distlock::set_default(LockManager::connect(url).await.unwrap());
@@ -130,7 +131,9 @@ async fn helper_program() {
 async fn a_program_that_ends_with_a_shutdown_leaves_no_key_of_a_call_that_it_gave_up() {
     let server = RedisServer::start();
     let mut program = Command::new(env::current_exe().unwrap());
-    program.args(["cleanup::endings::helper_program", "--exact"]).env("PROGRAM_URL", server.url());
+    program
+        .args(["cleanup::endings::helper_program", "--exact", "--ignored"])
+        .env("PROGRAM_URL", server.url());
     assert!(program.stdout(Stdio::null()).status().unwrap().success());
     assert!(server.calls(&["set"]).await > 0, "the key was taken");
     assert_eq!(server.keys().await, [""; 0]);

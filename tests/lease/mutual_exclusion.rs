@@ -32,6 +32,7 @@ async fn section(locks: &LockManager, mut log: &File, key: usize, name: String) 
 /// Not a test: what each process runs. It is this test binary again, with the URL and the log in its
 /// environment.
 #[tokio::test]
+#[ignore = "a child process of another test"]
 async fn helper_worker_process() {
     let (Ok(url), Ok(log)) = (std::env::var("WORKER_URL"), std::env::var("WORKER_LOG")) else { return };
     let locks = LockManager::connect(url).await.unwrap();
@@ -56,7 +57,7 @@ async fn sections_of_several_processes_never_overlap() {
     File::create(&log).unwrap();
     let spawn = || {
         Command::new(std::env::current_exe().unwrap())
-            .args(["lease::mutual_exclusion::helper_worker_process", "--exact"])
+            .args(["lease::mutual_exclusion::helper_worker_process", "--exact", "--ignored"])
             .env("WORKER_URL", server.url())
             .env("WORKER_LOG", &log)
             .stdout(Stdio::null())

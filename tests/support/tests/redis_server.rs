@@ -31,6 +31,7 @@ async fn a_panic_ends_the_server_and_removes_its_files() {
 
 /// Not a test: what the process runs that the next test kills. It is this test binary again.
 #[test]
+#[ignore = "a child process of another test"]
 fn helper_process_with_a_server() {
     if std::env::var_os("HELPER_PROCESS").is_none() {
         return;
@@ -43,7 +44,7 @@ fn helper_process_with_a_server() {
 #[tokio::test]
 async fn a_killed_process_takes_its_server_and_the_files_along() {
     let mut process = Command::new(std::env::current_exe().unwrap())
-        .args(["helper_process_with_a_server", "--exact", "--nocapture"])
+        .args(["helper_process_with_a_server", "--exact", "--ignored", "--nocapture"])
         .env("HELPER_PROCESS", "yes")
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
