@@ -10,12 +10,12 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use tokio::{sync::oneshot, time::Instant};
+use tokio::time::Instant;
 
 use super::{
     errors,
+    job::{Job, Request},
     operation::{Action, KeyId, Operation},
-    reply::Reply,
     turns::Turns,
 };
 use crate::{types::error::StoreError, util::backoff::Backoff};
@@ -30,30 +30,6 @@ const MAX_BATCH_BYTES: usize = 256 << 10;
 /// The delays between attempts for blocked operations. Jitter keeps processes from taking turns in a fixed pattern.
 const BLOCKED_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(2), Duration::from_millis(50)).with_jitter(0.5);
-
-/// An operation, and the channel for its reply.
-pub(super) struct Job {
-    pub(super) operation: Operation,
-    reply: oneshot::Sender<Result<Reply, StoreError>>,
-    /// When the job started to wait for the server.
-    pub(super) since: Instant,
-    /// Whether the latest attempt got the key's slot, and then met a locked row.
-    pub(super) has_locked_rows: bool,
-}
-
-impl Job {
-    pub(super) fn new((operation, reply): Request, now: Instant) -> Self {
-        Self { operation, reply, since: now, has_locked_rows: false }
-    }
-
-    pub(super) fn finish(self, reply: Result<Reply, StoreError>) {
-        // A caller that is gone needs no reply.
-        let _ = self.reply.send(reply);
-    }
-}
-
-/// An operation as its caller submits it. The caller's clock may be paused, so only the worker adds the time.
-pub(super) type Request = (Operation, oneshot::Sender<Result<Reply, StoreError>>);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Queue {
@@ -260,8 +236,13 @@ pub(super) fn fail(jobs: impl IntoIterator<Item = Job>, error: &StoreError) {
 
 #[cfg(test)]
 mod tests {
+    use tokio::sync::oneshot;
+
     use super::*;
-    use crate::types::{key::Key, token::OwnerToken};
+    use crate::{
+        store::postgres::reply::Reply,
+        types::{key::Key, token::OwnerToken},
+    };
 
     const TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -9,7 +9,7 @@ use std::{cmp::Reverse, collections::VecDeque, time::Duration};
 
 use tokio::time::Instant;
 
-use super::{backlog::Job, operation::KeyId};
+use super::{job::Job, operation::KeyId};
 use crate::util::sys::HashMap;
 
 /// For how long a key counts as busy after a successful retry. Slow commits can make several waits in a row time out.
