@@ -17,6 +17,8 @@ pub(crate) struct Servers {
     username: Option<String>,
     password: Option<String>,
     tls: Option<Tls>,
+    /// Replaces the library's default label.
+    label: Option<String>,
 }
 
 impl Servers {
@@ -31,7 +33,21 @@ impl Servers {
                        server";
         let url = options.url.clone().filter(|url| !url.is_empty()).ok_or_else(|| Failure::usage(missing))?;
         let (username, password) = (env_var("DISTLOCK_USERNAME")?, env_var("DISTLOCK_PASSWORD")?);
-        Ok(Self { url, username, password, tls: tls(options)? })
+        Ok(Self { url, username, password, tls: tls(options)?, label: None })
+    }
+
+    /// Puts another process's ID in the default label, `host:ID`. An `owner` in the URL still takes precedence.
+    #[cfg(unix)]
+    pub(crate) fn with_process_id(mut self, id: i32) -> Self {
+        const MAX_LABEL_BYTES: usize = 64;
+
+        if !self.url.split(['?', '&']).skip(1).any(|parameter| parameter.starts_with("owner=")) {
+            let (system, id) = (rustix::system::uname(), format!(":{id}"));
+            let host = system.nodename().to_string_lossy();
+            let host = host.trim().chars().map(|char| if char.is_ascii_graphic() { char } else { '-' });
+            self.label = Some(host.take(MAX_LABEL_BYTES - id.len()).chain(id.chars()).collect());
+        }
+        self
     }
 
     /// Connects to the store, for a subcommand that takes no lock. This never creates or upgrades a schema.
@@ -65,10 +81,13 @@ impl Servers {
     fn builder(&self) -> LockManagerBuilder {
         // The builder treats an empty username or password as unset.
         let (username, password) = (self.username.as_deref(), self.password.as_deref());
-        let builder = LockManager::builder()
+        let mut builder = LockManager::builder()
             .url(&*self.url)
             .username(username.unwrap_or_default())
             .password(password.unwrap_or_default());
+        if let Some(label) = &self.label {
+            builder = builder.owner(label);
+        }
         match &self.tls {
             Some(tls) => builder.tls(tls.clone()),
             None => builder,

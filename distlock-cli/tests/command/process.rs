@@ -2,9 +2,11 @@
 
 use std::{
     process::{Output, Stdio},
+    sync::{Arc, Once},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGTSTP, SIGUSR1, SIGUSR2};
 use test_support::in_time;
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, BufReader, Lines},
@@ -14,8 +16,28 @@ use tokio::{
 
 use crate::SOON;
 
+/// Gives the processes that the tests spawn the default action for each signal that a test sends.
+///
+/// The suite may have been started with some of them ignored, as under `nohup` or a script's `&`. A child inherits an
+/// ignored signal, but `exec` resets a handler, so this installs one that does nothing.
+pub(crate) fn reset_ignored_signals() {
+    static RESET: Once = Once::new();
+    RESET.call_once(|| {
+        for signal in [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGTSTP] {
+            // The shell only survives its own signal if that is ignored. SIGTSTP would stop it, so it is always handled.
+            let probe = format!("ulimit -c 0; kill -{signal} $$");
+            let is_ignored =
+                || std::process::Command::new("sh").args(["-c", &probe]).status().expect("sh").success();
+            if signal == SIGTSTP || is_ignored() {
+                signal_hook::flag::register(signal, Arc::default()).expect("a handler");
+            }
+        }
+    });
+}
+
 /// Builds a `distlock` command with these arguments. The process is killed on drop.
 pub(crate) fn distlock(arguments: &[&str]) -> Command {
+    reset_ignored_signals();
     let mut command = Command::new(env!("CARGO_BIN_EXE_distlock"));
     command.args(arguments).kill_on_drop(true);
     for variable in ["DISTLOCK_URL", "DISTLOCK_USERNAME", "DISTLOCK_PASSWORD"] {
@@ -37,17 +59,18 @@ pub(crate) const DISTLOCK: &str = env!("CARGO_BIN_EXE_distlock");
 
 /// Builds a command that runs a script in which `$0` is the CLI. `shell` is the command line before `-c`.
 pub(crate) fn script_at(url: &str, shell: &[&str], script: &str) -> Command {
+    reset_ignored_signals();
     let mut command = Command::new(shell[0]);
     command.args(&shell[1..]).args(["-c", script, DISTLOCK]).env("DISTLOCK_URL", url).kill_on_drop(true);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command
 }
 
-/// Returns `false` if this system does not let the tests create namespaces, as in a default Docker container.
+/// Fails if this system does not let the tests create namespaces, as in a default Docker container.
 #[cfg(target_os = "linux")]
-pub(crate) async fn can_unshare() -> bool {
+pub(crate) async fn assert_can_unshare() {
     let status = Command::new("unshare").args(["-Urmpf", "--mount-proc", "true"]).status().await;
-    status.is_ok_and(|status| status.success())
+    assert!(status.is_ok_and(|status| status.success()), "this test needs `unshare` and user namespaces");
 }
 
 /// Returns the same command with standard output closed.

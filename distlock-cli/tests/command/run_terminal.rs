@@ -5,7 +5,7 @@ use std::{os::unix::process::ExitStatusExt, time::Duration};
 
 use test_support::{RedisServer, eventually, in_time};
 
-use crate::{SOON, run_signals::is_ignored, terminal::Screen};
+use crate::{SOON, terminal::Screen};
 
 #[tokio::test]
 async fn a_command_can_read_from_the_terminal() {
@@ -21,10 +21,6 @@ async fn a_command_can_read_from_the_terminal() {
 // therefore use commands that are a single process.
 #[tokio::test]
 async fn the_interrupt_key_ends_a_command_that_has_not_read_anything() {
-    // The command would ignore SIGINT too.
-    if is_ignored(2) {
-        return;
-    }
     let server = RedisServer::start();
     for script in ["echo ready; exec cat", "echo ready; exec sleep 60"] {
         let mut screen =
@@ -38,9 +34,6 @@ async fn the_interrupt_key_ends_a_command_that_has_not_read_anything() {
 
 #[tokio::test]
 async fn the_interrupt_key_ends_it_at_every_moment_of_its_start() {
-    if is_ignored(2) {
-        return;
-    }
     let server = RedisServer::start();
     for milliseconds in 0..40 {
         let mut screen = Screen::distlock(&["run", "order:42", "--", "cat"], &server.url(), 24, 80);
@@ -54,9 +47,6 @@ async fn the_interrupt_key_ends_it_at_every_moment_of_its_start() {
 
 #[tokio::test]
 async fn a_hangup_of_the_terminal_interrupts_the_command_and_its_descendants() {
-    if is_ignored(1) {
-        return;
-    }
     let server = RedisServer::start();
     // The shell only runs its trap once the inner command has exited.
     let script = "trap 'exit 0' HUP; sh -c 'echo ready; exec sleep 100'";

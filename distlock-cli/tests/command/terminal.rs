@@ -12,7 +12,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::SOON;
+use crate::{SOON, process::reset_ignored_signals};
 
 /// A program in a pseudo-terminal, and the emulated screen.
 pub(crate) struct Screen {
@@ -25,6 +25,7 @@ pub(crate) struct Screen {
 impl Screen {
     /// Starts a program in a terminal of this size.
     pub(crate) fn start(program: &str, arguments: &[&str], url: &str, rows: u16, columns: u16) -> Self {
+        reset_ignored_signals();
         let (pty, terminal) = pty_process::open().expect("a terminal");
         pty.resize(Size::new(rows, columns)).expect("its size");
         let command = pty_process::Command::new(program).args(arguments).kill_on_drop(true);

@@ -1,0 +1,183 @@
+//! Starts the user's command, and sends signals to it and to its descendants.
+
+use std::{
+    ffi::OsString,
+    io::{self, Write},
+    process::{self, ExitStatus},
+};
+
+use distlock_core::{__private::share_presence, LockGuard};
+// A group's ID is 0 if its leader is outside this PID namespace, which rustix cannot represent.
+use nix::unistd::{self, getpgid, getpgrp};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group, setsid};
+use tokio::process::{Child, Command};
+
+use super::{
+    descendants::{self, Descendants, Subreaper},
+    events::Events,
+    exec, helper,
+    link::{Link, Message, Started},
+    signals::{self, Received},
+    witness,
+};
+use crate::closed_streams;
+
+/// The user's command, its descendants, and the witness.
+pub(super) struct RunningCommand {
+    child: Child,
+    descendants: Descendants,
+    /// The process group in which the command has started.
+    group: unistd::Pid,
+    /// The same group, unless it is the caller's, which must never be signalled.
+    separate_group: Option<Pid>,
+    /// This is only reaped at the end, so that no other process can get the ID of the separate group.
+    witness: process::Child,
+    /// The link to a witness that reports no signals. Closing it would mean that the holder has died.
+    _idle_link: Option<Link>,
+}
+
+impl RunningCommand {
+    /// Starts the command, and moves this process out of the caller's job. Variables with a value are set in the
+    /// command's environment, and those with `None` are removed.
+    pub(super) fn start(
+        args: &[OsString],
+        variables: &[(&str, Option<String>)],
+        guard: &LockGuard,
+        wrapper: Pid,
+        events: &mut Events,
+    ) -> io::Result<Self> {
+        // On `file://`, the lock cannot be taken over while the witness or the command has these descriptors.
+        let _presence =
+            share_presence()?.into_iter().map(helper::inheritable).collect::<io::Result<Vec<_>>>()?;
+        closed_streams::close_on_exec();
+        let subreaper = Subreaper::start();
+        let has_terminal = signals::has_terminal();
+        let (witness, link) = witness::spawn(wrapper, events.wrapper(), has_terminal)?;
+        let witness_id = Pid::from_child(&witness);
+        let group = if has_terminal { getpgrp() } else { to_nix(witness_id) };
+
+        let (gate, mut opener) = io::pipe()?;
+        let gate = helper::inheritable(gate)?;
+        let mut command = Command::from(exec::command(args, &gate)?);
+        if !has_terminal {
+            command.process_group(group.as_raw());
+        }
+        for (name, value) in variables {
+            match value {
+                Some(value) => command.env(name, value),
+                None => command.env_remove(name),
+            };
+        }
+        let child = command.spawn()?;
+        let command = id_of(&child).ok_or_else(|| io::Error::other("the command has no process ID"))?;
+
+        // A new process group would not do. With a parent in another group of its session, the job would never count as
+        // orphaned: Ctrl-Z could stop it where no shell resumes it, and it would stay stopped after its shell has died.
+        setsid()?;
+        let started = Started { command, witness: witness_id, has_terminal };
+        events.wrapper().send(Message::Started(started));
+        // Until now, Ctrl-Z could stop this process for longer than the lease. The user's program then never starts.
+        if guard.is_held() {
+            // If the process has already died, the supervisor reports that.
+            let _ = opener.write_all(&[0]);
+        }
+        let idle_link = if has_terminal {
+            events.set_witness(Some((witness_id, link)));
+            None
+        } else {
+            Some(link)
+        };
+        let (descendants, separate_group) = (Descendants::of(started, subreaper), started.separate_group());
+        Ok(Self { child, descendants, group, separate_group, witness, _idle_link: idle_link })
+    }
+
+    /// Waits for the command to exit.
+    pub(super) async fn wait(&mut self) -> io::Result<ExitStatus> {
+        self.child.wait().await
+    }
+
+    /// Sends a signal to the command alone, unless the command has received it already.
+    pub(super) fn forward_to_command(&self, received: Received) {
+        self.signal_each(id_of(&self.child), received.signal, received.has_reached_group);
+    }
+
+    /// Sends a signal to the command and its descendants, except for those that have received it already.
+    pub(super) fn forward_to_all(&mut self, received: Received) {
+        let processes = self.descendants.outside_nested_runs();
+        self.broadcast(processes, received.signal, received.has_reached_group);
+    }
+
+    /// Sends SIGTERM to the command and its descendants, and then SIGCONT so that stopped processes can handle it.
+    pub(super) fn terminate(&mut self) {
+        // The lists come first, because SIGTERM makes parents exit, which moves their children in the tree.
+        let (outer, all) = (self.descendants.outside_nested_runs(), self.descendants.all());
+        self.broadcast(outer, Signal::TERM, false);
+        self.broadcast(all, Signal::CONT, false);
+    }
+
+    /// Sends SIGKILL to the command and its descendants.
+    pub(super) fn kill(&mut self) {
+        self.descendants.kill();
+        self.signal_each(id_of(&self.child), Signal::KILL, false);
+    }
+
+    /// Sends a signal to the listed processes, the command and its separate group, once to each process.
+    fn broadcast(&self, mut processes: Vec<Pid>, signal: Signal, has_reached_group: bool) {
+        processes.extend(id_of(&self.child).filter(|command| !processes.contains(command)));
+        // Unlike a list, this also reaches a process that is just being forked.
+        if let Some(group) = self.separate_group {
+            let _ = kill_process_group(group, signal);
+        }
+        self.signal_each(processes, signal, has_reached_group || self.separate_group.is_some());
+    }
+
+    /// Sends a signal to each process. Errors are ignored, because a process may have exited.
+    fn signal_each(&self, processes: impl IntoIterator<Item = Pid>, signal: Signal, skips_group: bool) {
+        for process in processes {
+            if !(skips_group && getpgid(Some(to_nix(process))) == Ok(self.group)) {
+                let _ = kill_process(process, signal);
+            }
+        }
+    }
+
+    /// Returns `true` until all descendants have exited. Call this after the command has exited.
+    pub(super) fn has_descendants(&mut self) -> bool {
+        match self.descendants {
+            Descendants::Subreaper(_) => self.reap_orphans(),
+            // The group would never be empty otherwise.
+            Descendants::Group(_) => self.dismiss_witness(),
+            Descendants::Ps(_) => {}
+        }
+        !self.descendants.is_empty()
+    }
+
+    /// Explains why a process has survived SIGKILL.
+    pub(super) fn survivor_message(&mut self) -> &'static str {
+        self.descendants.survivor_message()
+    }
+
+    /// Reaps the children that have exited, except for the command and the witness.
+    pub(super) fn reap_orphans(&self) {
+        descendants::reap_orphans(&[id_of(&self.child), Some(Pid::from_child(&self.witness))]);
+    }
+
+    /// Lets any remaining descendants outlive this process.
+    pub(super) fn finish(mut self, events: &mut Events) {
+        events.wrapper().send(Message::Finished);
+        self.dismiss_witness();
+        events.set_witness(None);
+    }
+
+    fn dismiss_witness(&mut self) {
+        let _ = self.witness.kill().and_then(|()| self.witness.wait());
+    }
+}
+
+/// Returns a child's process ID, unless the child has been reaped.
+fn id_of(child: &Child) -> Option<Pid> {
+    Pid::from_raw(i32::try_from(child.id()?).ok()?)
+}
+
+fn to_nix(id: Pid) -> unistd::Pid {
+    unistd::Pid::from_raw(id.as_raw_pid())
+}

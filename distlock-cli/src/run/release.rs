@@ -1,0 +1,46 @@
+//! Releases the lock, with or without a completion record. Errors are only printed, so that they do not replace the
+//! command's exit status.
+
+use distlock_core::{LockError, LockGuard, LockManager};
+use tokio::time::timeout;
+
+use super::EXIT_TIMEOUT;
+use crate::failure::print_stderr;
+
+/// Releases a lock without `--once`. `is_loss_reported` is `true` if the run already fails because of a lost lock.
+pub(super) async fn release(guard: LockGuard, is_loss_reported: bool) {
+    match timeout(EXIT_TIMEOUT, guard.release()).await {
+        Ok(Ok(())) => {}
+        Ok(Err(LockError::Lost { .. })) if is_loss_reported => {}
+        Ok(Err(error @ LockError::Lost { .. })) => report_loss(&error),
+        Ok(Err(error)) => print_stderr(&format!("{error}; the key may stay locked until its TTL expires")),
+        Err(_) => print_stderr("the release timed out; the key may stay locked until its TTL expires"),
+    }
+}
+
+/// Releases the lock of a `--once` job that has not completed.
+pub(super) async fn release_without_record(guard: LockGuard, is_loss_reported: bool) {
+    // `release` would record the job as completed, and `finish` returns no result. A renewal detects a loss instead.
+    if !is_loss_reported
+        && let Ok(Err(error @ LockError::Lost { .. })) = timeout(EXIT_TIMEOUT, guard.renew()).await
+    {
+        report_loss(&error);
+    }
+    guard.finish().await;
+}
+
+fn report_loss(error: &LockError) {
+    print_stderr(&format!("{error}; another run may have overlapped with the command"));
+}
+
+/// Releases the lock and records the completion. There is no timeout here, because recording may use the rest
+/// of the lease.
+pub(super) async fn record_completion(manager: &LockManager, guard: LockGuard) {
+    if let Err(error) = guard.release().await {
+        // The library keeps trying in the background, which a shutdown would stop.
+        let _ = timeout(EXIT_TIMEOUT, manager.drain(EXIT_TIMEOUT)).await;
+        print_stderr(&format!(
+            "{error}; the command succeeded, but its completion may not be recorded, so it may run again"
+        ));
+    }
+}

@@ -1,0 +1,101 @@
+//! The wrapper: the process that the caller has started, and which represents the run in the caller's job.
+//!
+//! Job control stops and resumes it like any other program. It spawns the holder, relays signals to it, and ends as the
+//! holder does. If the holder dies, the wrapper kills the command and its descendants.
+
+use std::{
+    env, io,
+    os::{fd::AsRawFd, unix::process::ExitStatusExt},
+    process::ExitStatus,
+    time::Duration,
+};
+
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, wait, waitpid};
+use tokio::time::{Instant, sleep};
+
+use super::{
+    EXIT_TIMEOUT,
+    descendants::{Descendants, Subreaper},
+    helper, holder,
+    lease::POLL_INTERVAL,
+    link::{Link, Message, Started},
+    signals::{self, Exit, Handlers},
+};
+use crate::{
+    closed_streams,
+    failure::{Failure, print_stderr},
+};
+
+/// Runs the holder with this process's arguments, and returns its exit status. If SIGINT has ended the run, it ends this
+/// process.
+pub(crate) async fn run() -> Result<u8, Failure> {
+    let mut subreaper = Subreaper::start();
+    let (status, link) = run_holder(subreaper.as_mut())
+        .await
+        .map_err(|error| Failure::io(format!("failed to start the command: {error}")))?;
+    let Some(Message::Started(started)) = link.last() else {
+        return Ok(Exit::from(status).end_process());
+    };
+    kill_descendants(started, subreaper).await;
+    // This lets the witness exit, which frees the key on `file://`.
+    drop(link);
+    let _ = waitpid(Some(started.witness), WaitOptions::empty());
+    Err(Failure::io(format!("the process that held the lock has died ({status}); the command was killed")))
+}
+
+/// Spawns the holder, and relays signals until it has exited.
+async fn run_holder(mut subreaper: Option<&mut Subreaper>) -> io::Result<(ExitStatus, Link)> {
+    let mut handlers = Handlers::install(signals::has_terminal())?;
+    let (mut child_exits, mut resumes) = (signals::stream(Signal::CHILD)?, signals::stream(Signal::CONT)?);
+    let (holder, link) = spawn_holder()?;
+    loop {
+        tokio::select! {
+            received = handlers.next() => link.send(Message::Signal(received)),
+            // SIGSTOP for the job can stop the holder just as it leaves the job, where `fg` does not reach it.
+            _ = resumes.recv() => {
+                let _ = kill_process(holder, Signal::CONT);
+            }
+            // As PID 1, this process is the parent of other orphans too.
+            _ = child_exits.recv() => while let Ok(Some((child, status))) = wait(WaitOptions::NOHANG) {
+                if child == holder {
+                    return Ok((ExitStatus::from_raw(status.as_raw()), link));
+                }
+                if let Some(subreaper) = &mut subreaper {
+                    subreaper.on_reaped(child);
+                }
+            },
+        }
+    }
+}
+
+fn spawn_holder() -> io::Result<(Pid, Link)> {
+    let (link, holder_end) = Link::pair()?;
+    let holder_end = helper::inheritable(holder_end)?;
+    let mut command = helper::command(holder::SUBCOMMAND)?;
+    command.arg(holder_end.as_raw_fd().to_string()).args(env::args_os().skip(1));
+    closed_streams::close_on_exec();
+    Ok((Pid::from_child(&command.spawn()?), link))
+}
+
+/// Kills the command and its descendants, and waits until they are gone.
+async fn kill_descendants(started: Started, subreaper: Option<Subreaper>) {
+    let mut descendants = Descendants::of(started, subreaper);
+    if let Descendants::Group(_) = descendants {
+        // The command may have left its group.
+        let _ = kill_process(started.command, Signal::KILL);
+    }
+    let mut warn_at = Some(Instant::now() + EXIT_TIMEOUT);
+    let mut pause = Duration::from_millis(1);
+    while !descendants.is_empty() {
+        descendants.kill();
+        sleep(pause).await;
+        pause = POLL_INTERVAL.min(pause + pause / 8);
+        while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {}
+        if warn_at.take_if(|at| *at <= Instant::now()).is_some() {
+            print_stderr(&format!(
+                "the process that held the lock has died, but {}",
+                descendants.survivor_message()
+            ));
+        }
+    }
+}
