@@ -16,7 +16,7 @@ use super::{
     descendants::{self, Descendants, Subreaper},
     events::Events,
     exec, helper,
-    link::{Link, Message, Started},
+    link::{Message, Started},
     signals::{self, Received},
     witness,
 };
@@ -32,8 +32,6 @@ pub(super) struct RunningCommand {
     separate_group: Option<Pid>,
     /// This is only reaped at the end, so that no other process can get the ID of the separate group.
     witness: process::Child,
-    /// The link to a witness that reports no signals. Closing it would mean that the holder has died.
-    _idle_link: Option<Link>,
 }
 
 impl RunningCommand {
@@ -81,14 +79,9 @@ impl RunningCommand {
             // If the process has already died, the supervisor reports that.
             let _ = opener.write_all(&[0]);
         }
-        let idle_link = if has_terminal {
-            events.set_witness(Some((witness_id, link)));
-            None
-        } else {
-            Some(link)
-        };
+        events.set_witness(Some((witness_id, link)));
         let (descendants, separate_group) = (Descendants::of(started, subreaper), started.separate_group());
-        Ok(Self { child, descendants, group, separate_group, witness, _idle_link: idle_link })
+        Ok(Self { child, descendants, group, separate_group, witness })
     }
 
     /// Waits for the command to exit.

@@ -38,7 +38,7 @@ pub(super) struct Events {
     child_exits: Option<Stream>,
     wrapper: Link,
     is_wrapper_alive: bool,
-    /// `None` unless a witness is in the caller's job.
+    /// `None` unless the witness is running.
     witness: Option<(Pid, Link)>,
     /// The events that wait for a flush of the witness, oldest first.
     deferred: VecDeque<Event>,

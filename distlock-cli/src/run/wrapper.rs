@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use nix::sys::signal::{SigSet, Signal::SIGCHLD};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, wait, waitpid};
 use tokio::time::{Instant, sleep};
 
@@ -48,6 +49,8 @@ async fn run_holder(mut subreaper: Option<&mut Subreaper>) -> io::Result<(ExitSt
     let mut handlers = Handlers::install(signals::has_terminal())?;
     let (mut child_exits, mut resumes) = (signals::stream(Signal::CHILD)?, signals::stream(Signal::CONT)?);
     let (holder, link) = spawn_holder()?;
+    // The caller may have blocked this signal. The holder has already inherited that mask, for the command.
+    SigSet::from(SIGCHLD).thread_unblock()?;
     loop {
         tokio::select! {
             received = handlers.next() => link.send(Message::Signal(received)),
