@@ -50,6 +50,10 @@ impl RunningCommand {
         closed_streams::close_on_exec();
         let subreaper = Subreaper::start();
         let has_terminal = signals::has_terminal();
+        if !has_terminal {
+            // This comes first, or a child could take a stop signal for the job into the group that nobody resumes.
+            setsid()?;
+        }
         let (witness, link) = witness::spawn(wrapper, events.wrapper(), has_terminal)?;
         let witness_id = Pid::from_child(&witness);
         let group = if has_terminal { getpgrp() } else { to_nix(witness_id) };
@@ -69,9 +73,11 @@ impl RunningCommand {
         let child = command.spawn()?;
         let command = id_of(&child).ok_or_else(|| io::Error::other("the command has no process ID"))?;
 
-        // A new process group would not do. With a parent in another group of its session, the job would never count as
-        // orphaned: Ctrl-Z could stop it where no shell resumes it, and it would stay stopped after its shell has died.
-        setsid()?;
+        if has_terminal {
+            // A new process group would not do. With a parent in another group of its session, the job would never count
+            // as orphaned: Ctrl-Z could stop it where no shell resumes it, and it would stay stopped after its shell died.
+            setsid()?;
+        }
         let started = Started { command, witness: witness_id, has_terminal };
         events.wrapper().send(Message::Started(started));
         // Until now, Ctrl-Z could stop this process for longer than the lease. The user's program then never starts.

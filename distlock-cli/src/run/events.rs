@@ -104,13 +104,16 @@ impl Events {
     }
 
     fn on_wrapper_message(&mut self, message: Option<Message>) -> Option<Event> {
-        if let Some(Message::Signal(received)) = message {
-            self.defer(Event::Signal(received));
-            None
-        } else {
+        let Some(Message::Signal(received)) = message else {
             self.is_wrapper_alive = false;
-            Some(Event::WrapperDied)
+            return Some(Event::WrapperDied);
+        };
+        // A witness that starts later would not know that it has to respond.
+        if self.witness.is_none() {
+            return Some(Event::Signal(received));
         }
+        self.defer(Event::Signal(received));
+        None
     }
 
     fn on_witness_message(&mut self, message: Option<Message>) -> Option<Event> {

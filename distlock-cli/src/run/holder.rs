@@ -26,17 +26,15 @@ use crate::{
     server::{Servers, warn_about_namespace},
 };
 
-/// The hidden subcommand. Its arguments are the descriptor of the link to the wrapper, and the wrapper's arguments.
-pub(super) const SUBCOMMAND: &str = "__holder";
-
-/// The holder's `main`. If SIGINT has ended the run, it ends this process.
+/// The holder's `main`. Its arguments are the descriptor of the link to the wrapper, and the wrapper's arguments. If
+/// SIGINT has ended the run, it ends this process.
 pub(super) fn main(mut args: impl Iterator<Item = OsString>) -> Result<u8, Failure> {
     let link = args.next().and_then(|number| inherited::descriptor(&number));
     let cli = Cli::read(iter::once("distlock".into()).chain(args));
     let (Some(link), Some(wrapper), Ok(Cli { servers, command: Command::Run(options) })) =
         (link, getppid(), cli)
     else {
-        return Err(helper::misused(SUBCOMMAND));
+        return Err(helper::misused(helper::HOLDER));
     };
     // The label shows the process ID that the caller knows.
     let servers = Servers::from_options(&servers)?.with_process_id(wrapper.as_raw_pid());

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 use super::{
     EXIT_TIMEOUT,
     descendants::{Descendants, Subreaper},
-    helper, holder,
+    helper,
     lease::POLL_INTERVAL,
     link::{Link, Message, Started},
     signals::{self, Exit, Handlers},
@@ -74,7 +74,7 @@ async fn run_holder(mut subreaper: Option<&mut Subreaper>) -> io::Result<(ExitSt
 fn spawn_holder() -> io::Result<(Pid, Link)> {
     let (link, holder_end) = Link::pair()?;
     let holder_end = helper::inheritable(holder_end)?;
-    let mut command = helper::command(holder::SUBCOMMAND)?;
+    let mut command = helper::command(helper::HOLDER)?;
     command.arg(holder_end.as_raw_fd().to_string()).args(env::args_os().skip(1));
     closed_streams::close_on_exec();
     Ok((Pid::from_child(&command.spawn()?), link))
