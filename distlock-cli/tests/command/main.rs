@@ -15,10 +15,16 @@ mod process;
 mod readers;
 mod records;
 #[cfg(target_os = "linux")]
+mod run_caller;
+#[cfg(target_os = "linux")]
 mod run_descendants;
 mod run_endings;
 #[cfg(target_os = "linux")]
 mod run_file;
+#[cfg(target_os = "linux")]
+mod run_job_control;
+#[cfg(target_os = "linux")]
+mod run_kills;
 mod run_loss;
 #[cfg(target_os = "linux")]
 mod run_nemesis;
@@ -26,6 +32,8 @@ mod run_shell;
 mod run_signals;
 mod run_terminal;
 mod run_waiting;
+#[cfg(target_os = "linux")]
+mod scene;
 mod semaphores;
 mod terminal;
 mod top;
