@@ -39,13 +39,8 @@ impl Servers {
     /// Puts another process's ID in the default label, `host:ID`. An `owner` in the URL still takes precedence.
     #[cfg(unix)]
     pub(crate) fn with_process_id(mut self, id: i32) -> Self {
-        const MAX_LABEL_BYTES: usize = 64;
-
         if !self.url.split(['?', '&']).skip(1).any(|parameter| parameter.starts_with("owner=")) {
-            let (system, id) = (rustix::system::uname(), format!(":{id}"));
-            let host = system.nodename().to_string_lossy();
-            let host = host.trim().chars().map(|char| if char.is_ascii_graphic() { char } else { '-' });
-            self.label = Some(host.take(MAX_LABEL_BYTES - id.len()).chain(id.chars()).collect());
+            self.label = Some(distlock_core::__private::default_label(id.cast_unsigned()));
         }
         self
     }

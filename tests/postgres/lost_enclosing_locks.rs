@@ -86,7 +86,7 @@ async fn a_payment_cannot_commit_after_a_force_unlock_before_its_snapshot() {
             };
             match (way, Box::pin(pay(&db.locks, &mut client, level, way, lose_account)).await) {
                 (Way::TicketOfEachGuard, Err(Error::Postgres(error))) => {
-                    assert_eq!(sqlstate::<()>(Err(error)), LOST)
+                    assert_eq!(sqlstate::<()>(Err(error)), LOST);
                 }
                 (_, Err(Error::Lock(LockError::Lost { key, .. }))) => assert_eq!(key, "account"),
                 (_, other) => panic!("{level:?}, {way:?}: {other:?}"),

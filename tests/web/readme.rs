@@ -63,7 +63,7 @@ async fn two_requests_get_the_statuses_shown_with_and_without_a_server() {
         let mut statuses = join_all(block(1).lines().map(|line| program.curl(line))).await;
         // The rejection, which has the higher status, arrives first.
         statuses.sort_by(|one, other| other.cmp(one));
-        assert_eq!(statuses, Vec::from_iter(block(2).lines()));
+        assert_eq!(statuses, block(2).lines().collect::<Vec<_>>());
     }
 }
 
@@ -101,5 +101,5 @@ async fn redis_receives_the_two_commands_shown() {
         }
     });
     let shown = block(3).lines().map(|line| line.split_once('#').unwrap().0.trim_end());
-    assert_eq!(Vec::from_iter(sent), Vec::from_iter(shown));
+    assert_eq!(sent.collect::<Vec<_>>(), shown.collect::<Vec<_>>());
 }

@@ -63,7 +63,7 @@ async fn help_is_written_to_standard_output() {
     let help = outcome.stdout.replace('\n', " ");
     for expected in [
         "DISTLOCK_FENCE",
-        "kills the process group immediately if the lease has expired",
+        "kills your command immediately if the lease has expired",
         "kill -9",
         "KillMode=mixed",
     ] {

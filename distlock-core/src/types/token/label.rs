@@ -54,9 +54,7 @@ impl Label {
 
     /// Returns this process's default label: the host name and process id, such as `web-1:4242`.
     pub(crate) fn of_process() -> Self {
-        let process = format!(":{}", sys::process_id());
-        let host = &HOST[..HOST.len().min(Self::MAX_BYTES - process.len())];
-        Self::interned(&[host, &process].concat())
+        Self::interned(&default_label(sys::process_id()))
     }
 
     /// Looks up a label that has already been interned.
@@ -75,6 +73,14 @@ impl Label {
             label
         })
     }
+}
+
+/// Returns the default label of a process on this host.
+#[doc(hidden)]
+pub fn default_label(process_id: u32) -> String {
+    let process = format!(":{process_id}");
+    let host = &HOST[..HOST.len().min(Label::MAX_BYTES - process.len())];
+    [host, &process].concat()
 }
 
 /// Replaces each character that is not allowed in a label with a hyphen.

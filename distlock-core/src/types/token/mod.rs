@@ -11,5 +11,6 @@ mod stored_value;
 
 pub use fencing::FencingToken;
 pub(crate) use label::Label;
+pub use label::default_label;
 pub use owner::OwnerToken;
 pub(crate) use stored_value::{owner_of, split_waiter_mark};
