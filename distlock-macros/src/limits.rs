@@ -8,7 +8,7 @@ pub(crate) const MIN_TTL: Duration = Duration::from_millis(10);
 /// The maximum TTL, and the maximum `wait` other than `forever`.
 pub(crate) const MAX_TTL: Duration = Duration::from_secs(366 * 24 * 60 * 60);
 /// The maximum number of keys in one lock.
-pub(crate) const MAX_KEYS: usize = 64;
+pub(crate) const MAX_KEYS: usize = 1000;
 /// The maximum length of a key.
 pub(crate) const MAX_KEY_BYTES: usize = 4096;
 /// The maximum number of permits of a semaphore. A custom store can have a lower limit, which is checked at run time.

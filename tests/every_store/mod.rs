@@ -36,6 +36,7 @@ mod events;
 pub(crate) mod fixture;
 mod kinds;
 mod large_semaphores;
+mod many_keys;
 mod nesting;
 mod once;
 mod operations;

@@ -29,6 +29,27 @@ async fn all_keys_take_one_round_trip_and_so_do_their_releases() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_busy_key_only_repeats_its_group() {
+    let (sent, log) = tokio::sync::mpsc::unbounded_channel();
+    let store = AlteredStore::new(move |operation, key| {
+        if format!("{operation:?}") == "Acquire" && key.name() != "k0100" {
+            sent.send(()).unwrap();
+        }
+        async { Ok(()) }
+    });
+    let locks = LockManager::builder().store(store).build().unwrap();
+    let busy = locks.lock("k0100").acquire().await.unwrap();
+    let all = locks.lock_all((0..1000).map(|number| format!("k{number:04}"))).wait(10 * SECOND);
+    let release_later = async {
+        tokio::time::sleep(SECOND).await;
+        busy.release().await.unwrap();
+    };
+    tokio::join!(all.run(async {}), release_later).0.unwrap();
+    // The busy key's group ends with `k0127`.
+    assert_eq!(log.len(), 999 + 27);
+}
+
+#[tokio::test(start_paused = true)]
 async fn keys_are_taken_in_the_order_of_their_texts_and_released_in_reverse() {
     let (sent, mut log) = tokio::sync::mpsc::unbounded_channel();
     let store = AlteredStore::new(move |operation, key| {
@@ -183,10 +204,10 @@ async fn a_call_inside_of_the_body_is_refused_for_each_of_the_keys() {
 #[tokio::test(start_paused = true)]
 async fn a_list_that_cannot_be_locked_is_refused() {
     let locks = LockManager::in_memory();
-    let numbers = |end: u8| (0..end).map(|number| number.to_string());
+    let numbers = |end: u16| (0..end).map(|number| number.to_string());
     let refused = [
         (locks.lock_all([""; 0]), "pass at least one key"),
-        (locks.lock_all(numbers(65)), "can lock at most 64"),
+        (locks.lock_all(numbers(1001)), "at most 1,000, but this one has 1001"),
         (locks.lock_all(["a", "b"]).fair(false), "remove `fair(false)`"),
         (locks.lock_all(["a", "b"]).permits(2), "remove `permits`"),
     ];
@@ -199,7 +220,7 @@ async fn a_list_that_cannot_be_locked_is_refused() {
     let led = locks.lock_all(["a", "b"]).lead(|_| async { std::ops::ControlFlow::Break(()) }).await;
     assert!(matches!(led, Err(LockError::Config { .. })), "{led:?}");
     // A key that is given twice is one.
-    assert!(locks.lock_all(numbers(64).chain(numbers(64))).acquire().await.is_ok());
+    assert!(locks.lock_all(numbers(1000).chain(numbers(1000))).acquire().await.is_ok());
 }
 
 #[tokio::test(start_paused = true)]

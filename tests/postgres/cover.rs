@@ -207,3 +207,24 @@ async fn an_enclosing_lock_is_only_skipped_if_the_snapshot_cannot_see_it() {
     assert_eq!(db.count("writes").await, 2);
     assert!(lock.is_held());
 }
+
+#[tokio::test]
+async fn a_commit_checks_each_of_a_thousand_keys() {
+    let db = Database::start().await;
+    let (mut client, own) = (db.server.client().await, db.acquire("own").await);
+    let layers = db.locks.lock_all((0..1000).map(|number| format!("layer:{number}"))).on_lost(OnLost::Finish);
+    for level in [IsolationLevel::ReadCommitted, IsolationLevel::Serializable] {
+        let guard = layers.clone().wait(LONG).acquire().await.unwrap();
+        assert_eq!(covered(&db, &guard.ticket()).await.len(), 1000);
+        guard.commit(take_snapshot(&mut client, level).await).await.unwrap();
+        guard.run(own.commit(take_snapshot(&mut client, level).await)).await.unwrap().unwrap();
+
+        db.break_lock("layer:500").await;
+        assert_eq!(
+            sqlstate(guard.run(own.commit(take_snapshot(&mut client, level).await)).await.unwrap()),
+            LOST
+        );
+        assert_eq!(sqlstate(guard.commit(take_snapshot(&mut client, level).await).await), LOST);
+    }
+    assert_eq!(db.count("writes").await, 4);
+}

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use crate::{Outcome, contended, free_key, many_keys, memory, table};
+use crate::{Outcome, contended, free_key, key_sets, many_keys, memory, table};
 
 /// Prints the table. Each ratio is the median of `rounds` fresh processes, with quartiles. What takes longer
 /// is measured in fewer rounds.
@@ -28,6 +28,7 @@ fn part(rows: &str, rounds: usize) -> Outcome<()> {
         "kinds" => free_key::kinds(rounds),
         "hand-over" => contended::rows(rounds),
         "contended-keys" => many_keys::rows(rounds),
+        "key-sets" => key_sets::rows(rounds),
         "far" => free_key::far(rounds),
         "memory" => memory::rows(),
         _ => Err(format!("no rows {rows}").into()),

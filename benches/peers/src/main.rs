@@ -15,6 +15,7 @@ mod contended;
 mod delay;
 mod free_key;
 mod instructions;
+mod key_sets;
 mod many_keys;
 mod measure;
 mod memory;

@@ -73,3 +73,20 @@ async fn a_view_of_many_keys_fills_no_memory() {
     let late = peak_memory(&page);
     assert!(late < early + 4 * MEBIBYTE, "{early} KiB with 1,000 keys, {late} KiB with {KEYS}");
 }
+
+#[tokio::test]
+async fn a_run_locks_up_to_a_thousand_keys() {
+    let server = RedisServer::start();
+    let run = async |count: usize| {
+        let keys: Vec<_> = (1..count).map(|number| format!("--and=layer:{number}")).collect();
+        let mut command = distlock_at(&server.url(), &["run", "layer:0"]);
+        command.args(keys).args(["--", crate::process::DISTLOCK, "ls"]).output().await.unwrap()
+    };
+    let listed = run(1000).await;
+    assert_eq!(String::from_utf8(listed.stdout).unwrap().matches("layer:").count(), 1000);
+    assert_eq!(server.keys().await, [""; 0]);
+
+    let refused = run(1001).await;
+    assert_eq!(refused.status.code(), Some(69));
+    assert!(String::from_utf8(refused.stderr).unwrap().contains("at most 1,000"));
+}

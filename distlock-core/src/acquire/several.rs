@@ -1,13 +1,13 @@
 //! Acquires several keys for one call, all or nothing.
 //!
-//! The call requests all keys concurrently. If a key is held, the call keeps the keys that sort before it,
-//! releases those that sort after it, and waits in that key's queue. A call therefore only waits for a key
-//! that sorts after every key it holds, which rules out deadlock between two calls.
+//! The call requests the keys in sorted groups, and those of a group concurrently. If a key is held, the call keeps
+//! the keys that sort before it, releases those that sort after it, and waits in that key's queue. A call therefore only
+//! waits for a key that sorts after every key it holds, which rules out deadlock between two calls.
 //!
 //! A key may be lost before the last one is granted. The call then releases all keys and starts over, within
 //! its `wait`.
 
-use futures_util::future::{OptionFuture, join_all};
+use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use tokio::time::Instant;
 
 use super::{Call, LATE_GRANT_RETRY_WINDOW};
@@ -21,6 +21,9 @@ use crate::{
     },
 };
 
+/// How many keys are requested at once. After a busy key, the rest of its group is released and requested again.
+const GROUP_LEN: usize = 64;
+
 impl Call<'_> {
     /// Acquires `keys` instead of `self.key`. The list must be sorted, non-empty and free of duplicates.
     ///
@@ -31,8 +34,9 @@ impl Call<'_> {
         // The start of the current streak of attempts that lost a key during their last round trip.
         let mut late_since = None;
         loop {
-            let mut held = None;
+            let mut held = Vec::new();
             let has_all = self.take_in_order(&keys, &mut held).await;
+            let held = LockGuard::combine(held);
             let loss = held.as_ref().and_then(lost_key);
             if let Some(guard) = held {
                 if matches!(has_all, Ok(true)) && loss.is_none() {
@@ -60,7 +64,7 @@ impl Call<'_> {
 
     /// Acquires the keys and adds their guards to `held`. Returns false if a key was lost while the call
     /// waited for another.
-    async fn take_in_order(&self, keys: &[Key], held: &mut Option<LockGuard>) -> Result<bool, LockError> {
+    async fn take_in_order(&self, keys: &[Key], held: &mut Vec<LockGuard>) -> Result<bool, LockError> {
         // The last key is granted last, so `max_hold` and `renew = false` apply only to its lease and are
         // timed from its grant.
         let lower = &Options { renew: true, max_hold: None, ..*self.options };
@@ -68,35 +72,36 @@ impl Call<'_> {
             let options = if at + 1 == keys.len() { self.options } else { lower };
             Call { key: &keys[at], options, reached_key: Moment::now(), ..*self }.acquire(wait).await
         };
-        let (wait, mut next) = (self.options.wait, 0);
-        loop {
+        let wait = self.options.wait;
+        while held.len() < keys.len() {
+            let group = held.len()..keys.len().min(held.len() + GROUP_LEN);
             let mut first_error = None;
-            for result in join_all((next..keys.len()).map(|at| acquire(at, Wait::No))).await {
+            for result in join_all(group.map(|at| acquire(at, Wait::No))).await {
                 match result {
-                    Ok(guard) if first_error.is_none() => {
-                        guard.add_to(held);
-                        next += 1;
-                    }
+                    Ok(guard) if first_error.is_none() => held.push(guard),
                     Ok(guard) => guard.release_all_in_background(),
                     Err(error) => first_error = first_error.or(Some(error)),
                 }
             }
-            let Some(first_error) = first_error else { return Ok(true) };
+            let Some(first_error) = first_error else { continue };
             if wait.deadline(self.began).is_some_and(|end| Instant::now() >= end) {
                 return Err(first_error);
             }
+            let mut losses: FuturesUnordered<_> = held.iter().map(LockGuard::lost).collect();
             let guard = tokio::select! {
                 biased;
-                Some(_) = OptionFuture::from(held.as_ref().map(LockGuard::lost)) => return Ok(false),
-                guard = acquire(next, wait) => guard?,
+                Some(_) = losses.next() => return Ok(false),
+                guard = acquire(held.len(), wait) => guard?,
             };
+            drop(losses);
+            held.push(guard);
             // Check explicitly: if the host or the runtime was stalled, a lease may have expired without a
             // notification.
-            if lost_key(guard.add_to(held)).is_some() {
+            if held.iter().any(|guard| lost_key(guard).is_some()) {
                 return Ok(false);
             }
-            next += 1;
         }
+        Ok(true)
     }
 }
 

@@ -75,7 +75,7 @@ impl<'a> PollChecks<'a> {
     }
 
     fn of_attribute(guard: &'a LockGuard, function: FunctionId) -> Self {
-        link(&guard.keeper.manager, guard.first_lease(), Some(function));
+        link(&guard.keeper.manager, &guard.lease, Some(function));
         Self::begin(guard, function)
     }
 

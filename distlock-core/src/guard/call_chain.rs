@@ -27,8 +27,8 @@ pub(super) struct Frame {
     /// example on a `LocalSet`, has a different id and is not part of the call chain.
     task: Option<Id>,
     manager: Arc<ManagerState>,
-    /// The lease of the guard's first key, which stands for [all of its keys](Lease::and_above).
-    pub(super) first_lease: Arc<Lease>,
+    /// The lease of the guard's last key, which stands for [all of its keys](Lease::and_earlier).
+    pub(super) lease: Arc<Lease>,
     function: FunctionId,
     /// Whether the frame was [inherited](inherit) from another task.
     pub(super) is_inherited: bool,
@@ -53,16 +53,16 @@ impl FunctionId {
 impl Frame {
     /// Creates the frame for a guard, nested inside the current innermost frame.
     pub(super) fn new(guard: &LockGuard, function: FunctionId) -> Arc<Self> {
-        let (manager, first_lease) = (&guard.keeper.manager, guard.first_lease());
-        if let Some(state) = &first_lease.ticket {
+        let (manager, lease) = (&guard.keeper.manager, &guard.lease);
+        if let Some(state) = &lease.ticket {
             for frame in frames(manager).filter(|frame| !frame.is_inherited) {
-                state.on_run_inside(&frame.first_lease);
+                state.on_run_inside(&frame.lease);
             }
         }
         Arc::new(Self {
             task: try_id(),
             manager: Arc::clone(manager),
-            first_lease: Arc::clone(first_lease),
+            lease: Arc::clone(lease),
             function,
             is_inherited: false,
             outer: innermost(),
@@ -94,7 +94,7 @@ impl Frame {
         Some(Arc::new(Self {
             task: try_id(),
             manager: Arc::clone(&self.manager),
-            first_lease: Arc::clone(&self.first_lease),
+            lease: Arc::clone(&self.lease),
             function: self.function,
             is_inherited: true,
             outer,
@@ -103,7 +103,7 @@ impl Frame {
 
     /// Returns whether the frame's locked future still exists. An [inherited](inherit) frame can outlive it.
     fn is_running(&self) -> bool {
-        self.first_lease.bodies.number() > 0
+        self.lease.bodies.number() > 0
     }
 }
 
@@ -127,7 +127,7 @@ pub(crate) fn holds(manager: &Arc<ManagerState>, key: &Key) -> bool {
 
 /// Returns whether the current call chain has a lease from this manager that matches `predicate`.
 pub(crate) fn has_lease(manager: &Arc<ManagerState>, predicate: impl Fn(&Lease) -> bool) -> bool {
-    frames(manager).any(|frame| frame.first_lease.and_above().any(|lease| predicate(lease)))
+    frames(manager).any(|frame| frame.lease.and_earlier().any(&predicate))
 }
 
 /// Tells a lease with a ticket which locks it was acquired under. `function` is set for an attribute, whose function is
@@ -144,9 +144,9 @@ pub(super) fn link(manager: &Arc<ManagerState>, lease: &Arc<Lease>, function: Op
             (false, true) => Relation::SameFunction,
             (false, false) => Relation::Caller,
         };
-        state.add_neighbour(&frame.first_lease, relation);
+        state.add_neighbour(&frame.lease, relation);
         // The guard of an outer attribute is used inside the inner attributes too.
-        if let (Relation::SameFunction, Some(outer)) = (relation, &frame.first_lease.ticket) {
+        if let (Relation::SameFunction, Some(outer)) = (relation, &frame.lease.ticket) {
             outer.add_neighbour(lease, relation);
         }
     }
@@ -156,8 +156,8 @@ pub(super) fn link(manager: &Arc<ManagerState>, lease: &Arc<Lease>, function: Op
 /// failover can still lose that result together with its work, and the callers must not record a success then.
 #[cfg(feature = "replay")]
 pub(crate) fn depend_on_replayed_work(manager: &Arc<ManagerState>) {
-    for frame in frames(manager).filter(|frame| frame.first_lease.options.once.is_some()) {
-        if let Some(state) = &frame.first_lease.ticket {
+    for frame in frames(manager).filter(|frame| frame.lease.options.once.is_some()) {
+        if let Some(state) = &frame.lease.ticket {
             state.depend_on(&crate::engine::lease::Commits::replayed(&state.grant.database.latest_run()));
         }
     }

@@ -11,12 +11,12 @@
 //! - `without_postgres` names the missing feature if you call a PostgreSQL method without it.
 
 use std::{
-    fmt,
-    iter::successors,
+    fmt, iter,
     sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
 
+use futures_util::future::join_all;
 use tokio::{runtime::Handle, task, time::Instant};
 
 use crate::{
@@ -112,8 +112,9 @@ pub struct LockGuard {
     combines_once_steps: bool,
     /// Whether finished work may be recorded in the background if the lease is lost first.
     allows_late_record: bool,
-    /// For a multi-key lock, the guard of the previously granted key. It is dropped after this guard.
-    below: Option<Box<LockGuard>>,
+    /// For a multi-key lock, the guards of the other keys, from the latest grant to the first. They are dropped after
+    /// this guard.
+    earlier: Box<[LockGuard]>,
 }
 
 impl LockGuard {
@@ -128,31 +129,25 @@ impl LockGuard {
             release_started: AtomicBool::new(false),
             combines_once_steps: false,
             allows_late_record: true,
-            below: None,
+            earlier: Box::default(),
         }
     }
 
-    /// Pushes this guard onto `held`, the stack of guards that the same call has acquired so far.
-    pub(crate) fn add_to(mut self, held: &mut Option<Self>) -> &Self {
-        if let Some(below) = held.take() {
-            let _ = below.lease.above.set(Arc::clone(&self.lease));
-            self.below = Some(Box::new(below));
-        }
-        held.insert(self)
+    /// Combines the guards of one call's keys, which are in the order of their grants. Returns `None` if there are none.
+    pub(crate) fn combine(mut guards: Vec<Self>) -> Option<Self> {
+        let mut last = guards.pop()?;
+        last.earlier = guards.into_iter().rev().collect();
+        last.lease.complete_set(last.earlier.iter().map(|guard| Arc::clone(&guard.lease)).collect());
+        Some(last)
     }
 
     /// Iterates over the guards of all keys, starting with the most recently granted.
     fn guards(&self) -> impl Iterator<Item = &Self> {
-        successors(Some(self), |guard| guard.below.as_deref())
+        iter::once(self).chain(&self.earlier)
     }
 
     pub(crate) fn leases(&self) -> impl Iterator<Item = &Lease> {
         self.guards().map(|guard| &*guard.lease)
-    }
-
-    /// Returns the lease of the key that was granted first.
-    fn first_lease(&self) -> &Arc<Lease> {
-        &self.guards().last().unwrap_or(self).lease
     }
 
     /// Returns `Ok` if all leases are valid, or the reason why one was lost.
@@ -340,11 +335,12 @@ impl LockGuard {
     /// # runtime.block_on(example()).unwrap();
     /// ```
     pub fn health(&self) -> LeaseHealth {
-        let mut worst = self.lease.health(Moment::now());
-        if let Some(below) = self.below.as_deref().map(Self::health) {
-            worst.margin = worst.margin.min(below.margin);
-            worst.longest_pause = worst.longest_pause.max(below.longest_pause);
-            worst.drift = worst.drift.or(below.drift);
+        let now = Moment::now();
+        let mut worst = self.lease.health(now);
+        for other in self.earlier.iter().map(|guard| guard.lease.health(now)) {
+            worst.margin = worst.margin.min(other.margin);
+            worst.longest_pause = worst.longest_pause.max(other.longest_pause);
+            worst.drift = worst.drift.or(other.drift);
         }
         worst
     }
@@ -441,9 +437,14 @@ impl LockGuard {
     #[doc(alias = "extend")]
     pub async fn renew(&self) -> Result<(), LockError> {
         self.ensure_not_inherited()?;
-        if let Some(below) = &self.below {
-            Box::pin(below.renew()).await?;
+        if self.earlier.is_empty() {
+            return self.renew_key().await;
         }
+        // The error is that of the first key that has one.
+        join_all(self.guards().map(Self::renew_key)).await.into_iter().rev().collect()
+    }
+
+    async fn renew_key(&self) -> Result<(), LockError> {
         let (lease, sent) = (&self.lease, Instant::now());
         self.ensure_runtime("renewal")?;
         lease.check()?;

@@ -79,7 +79,7 @@ impl LockGuard {
         async move {
             self.ensure_not_inherited()?;
             self.ensure_runtime("release")?;
-            if self.below.is_some() {
+            if !self.earlier.is_empty() {
                 // Release all keys concurrently.
                 let releases = join_all(self.guards().map(|guard| guard.release_key(Moment::now())));
                 return releases.await.into_iter().collect();
@@ -178,10 +178,10 @@ impl LockGuard {
     #[expect(clippy::manual_async_fn, reason = "declares `Send`")]
     pub fn finish(self) -> impl Future<Output = ()> + Send {
         async move {
-            if self.below.is_some() {
-                join_all(self.guards().map(Self::finish_key)).await;
-            } else {
+            if self.earlier.is_empty() {
                 self.finish_key().await;
+            } else {
+                join_all(self.guards().map(Self::finish_key)).await;
             }
         }
     }

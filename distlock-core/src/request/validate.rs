@@ -38,10 +38,12 @@ impl LockRequest {
     /// Validates and returns the keys of a request with several keys.
     pub(super) fn all_keys(&self) -> Result<Vec<Key>, LockError> {
         if self.all_names.len() > MAX_KEYS {
-            return Err(misuse(
-                &self.name,
-                "too many keys: a call can lock at most 64; use one coarser key that covers them",
-            ));
+            let reason = format!(
+                "too many keys: a call can lock at most 1,000, but this one has {}; split the work into several \
+                 calls, or lock one coarser key, which only works if every caller locks that key instead",
+                self.all_names.len()
+            );
+            return Err(misuse(&self.name, reason));
         }
         self.all_names.iter().map(|name| self.key(name)).collect()
     }

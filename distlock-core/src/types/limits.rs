@@ -34,7 +34,7 @@ pub const MAX_BUILT_IN_PERMITS: usize = 10_000;
 pub const MAX_PERMITS: usize = 64;
 
 /// The maximum number of keys in one `lock_all` call.
-pub(crate) const MAX_KEYS: usize = 64;
+pub(crate) const MAX_KEYS: usize = 1000;
 
 /// The default time for which a Redlock node grants no locks after it starts. It also caps the TTL on
 /// Redlock.

@@ -7,6 +7,7 @@
 //! This file has the lease and its status.
 //!
 //! - [`renewal`] schedules and records renewals.
+//! - [`key_set`] connects the leases of a call with several keys.
 //! - [`release`] prepares the release, or a hand-over to a local waiter.
 //! - [`health`] measures the lease's margin, and reports the end of the hold.
 //! - [`owner`] tracks the store's state for an owner token before and after its lease, and decides when to
@@ -39,6 +40,7 @@ use crate::{
 
 mod commits;
 mod health;
+mod key_set;
 mod owner;
 mod release;
 mod renewal;
@@ -47,6 +49,7 @@ mod ticket;
 #[cfg(any(feature = "postgres", feature = "replay"))]
 pub(crate) use commits::Commits;
 pub use health::LeaseHealth;
+use key_set::KeySet;
 pub(crate) use owner::{Abandoned, Action, Cleanup, Event, Owner, OwnerState, PendingAcquire, Sent, Stage};
 #[cfg(feature = "replay")]
 pub(crate) use ticket::ReplaySettings;
@@ -74,9 +77,8 @@ pub(crate) struct Lease {
     pub(crate) granted: Moment,
     /// The owner's state at the time of the grant.
     pub(crate) owner_state: OwnerState,
-    /// In a call with several keys, the lease of the next key. Its listeners are also woken when this lease
-    /// is lost.
-    pub(crate) above: OnceLock<Arc<Lease>>,
+    /// Set if the lease is one of several that a call has acquired.
+    key_set: OnceLock<KeySet>,
     /// Set when something other than the guard releases the lease, such as a shutdown or the background
     /// thread. The guard's own release may then find the key gone.
     pub(crate) released: AtomicBool,
@@ -158,7 +160,7 @@ impl Lease {
             options: *options,
             granted: now,
             owner_state: OwnerState { stage: Stage::Holding, ..owner.state },
-            above: OnceLock::new(),
+            key_set: OnceLock::new(),
             released: AtomicBool::new(false),
             is_release_confirmed: AtomicBool::new(false),
             is_completing: AtomicBool::new(false),
@@ -185,11 +187,6 @@ impl Lease {
             }),
             _counted: Counted::default(),
         })
-    }
-
-    /// Iterates over this lease and those [`above`](Self::above) it. From a guard's first lease, those are all of its leases.
-    pub(crate) fn and_above(self: &Arc<Self>) -> impl Iterator<Item = &Arc<Self>> {
-        std::iter::successors(Some(self), |lease| lease.above.get())
     }
 
     /// Returns `Ok` if the lease is valid, or else the reason why it was lost.
@@ -262,7 +259,7 @@ impl Lease {
     }
 
     /// Marks the lease as lost, keeping any earlier reason. Wakes the tasks that wait for the loss of this
-    /// lease or of a lease [`above`](Self::above) it.
+    /// lease, or of the call that it belongs to.
     pub(crate) fn lose(&self, reason: LostReason) {
         self.state.lock().lost.get_or_insert(reason);
         self.wake();
@@ -271,8 +268,8 @@ impl Lease {
     fn wake(&self) {
         // The keeper's task calls this, and must survive a panicking waker.
         let _ = catch_unwind(AssertUnwindSafe(|| self.loss.notify_waiters()));
-        if let Some(above) = self.above.get() {
-            above.wake();
+        if let Some(last) = self.last_of_set() {
+            last.wake();
         }
     }
 

@@ -40,13 +40,9 @@ impl Lease {
     pub(crate) fn needs_renewal(&self) -> bool {
         // With several keys, `max_hold` and `renew = false` apply to the last lease. The others expire after
         // it.
-        self.are_all_above_valid()
+        self.last_of_set().is_none_or(|last| last.check().is_ok())
             // A handed-over lease may be shorter than the TTL. It is renewed once, even with `renew = false`.
             && (self.options.renew || self.state.lock().lasts < self.options.ttl)
-    }
-
-    fn are_all_above_valid(&self) -> bool {
-        self.above.get().is_none_or(|above| above.check().is_ok() && above.are_all_above_valid())
     }
 
     /// Returns the fencing token if its counter's expiry is due for a refresh. The caller must then send the

@@ -15,7 +15,7 @@ pub(crate) struct TicketState {
     /// Whether the lease belongs to an attribute with `guard`, whose function decides what that guard records.
     pub(crate) has_guard_variable: AtomicBool,
     /// The locks of this manager that the guard was acquired under, and the other attributes of its function. Like the
-    /// next list, this one is kept on the guard's first lease, and has the first lease of each lock.
+    /// next list, this one is kept on the guard's last lease, and has the last lease of each lock.
     neighbours: Mutex<Vec<(Weak<Lease>, Relation)>>,
     /// The locks that have enclosed a `run` of the guard. That alone does not make a commit check them.
     around_runs: Mutex<Vec<Weak<Lease>>>,

@@ -12,7 +12,7 @@ use crate::{
 pub(super) struct CheckedLocks<'a> {
     guard: &'a LockGuard,
     state: &'a TicketState,
-    /// The first lease of each other lock.
+    /// The last lease of each other lock.
     others: Vec<(Arc<Lease>, Relation)>,
 }
 
@@ -20,27 +20,27 @@ impl<'a> CheckedLocks<'a> {
     /// Collects the other attributes of the guard's function, and the running locks that the guard was acquired under.
     /// Returns `None` if the guard is not in PostgreSQL.
     pub(super) fn of(guard: &'a LockGuard) -> Option<Self> {
-        let state = guard.first_lease().ticket.as_deref()?;
+        let state = guard.lease.ticket.as_deref()?;
         Some(Self { guard, state, others: state.running_neighbours() })
     }
 
     /// Adds the locks that are polling the current code, which include those of a callee that was passed the guard.
     pub(super) fn with_call_chain(mut self) -> Self {
-        let own_lease = self.guard.first_lease();
+        let own_lease = &self.guard.lease;
         let (own_runs, enclosing): (Vec<_>, Vec<_>) = call_chain::frames(&self.guard.keeper.manager)
-            .partition(|frame| Arc::ptr_eq(&frame.first_lease, own_lease));
+            .partition(|frame| Arc::ptr_eq(&frame.lease, own_lease));
         let runs_in_this_task = own_runs.iter().any(|frame| !frame.is_inherited);
         // From the outside in, so that the last word about a lock is that of this task.
         for frame in enclosing.iter().rev() {
             let relation = if frame.is_inherited {
                 Relation::DetachedCaller
-            } else if self.state.has_run_inside(&frame.first_lease) {
+            } else if self.state.has_run_inside(&frame.lease) {
                 Relation::AroundRun
             } else {
                 Relation::AroundCommit
             };
-            match self.others.iter_mut().find(|(other, _)| Arc::ptr_eq(other, &frame.first_lease)) {
-                None => self.others.push((Arc::clone(&frame.first_lease), relation)),
+            match self.others.iter_mut().find(|(other, _)| Arc::ptr_eq(other, &frame.lease)) {
+                None => self.others.push((Arc::clone(&frame.lease), relation)),
                 // A detached function can return its guard to the caller.
                 Some((_, known @ Relation::DetachedCaller)) => *known = relation,
                 // A guard's `run` in a detached function can outlive the caller that acquired the guard.
@@ -54,9 +54,8 @@ impl<'a> CheckedLocks<'a> {
     /// Returns the leases to check. The guard's own leases have no relation.
     pub(super) fn leases(&self) -> impl Iterator<Item = (&Lease, Option<Relation>)> {
         let others = self.others.iter().filter(|(_, relation)| *relation != Relation::DetachedCaller);
-        let others = others.flat_map(|(first_lease, relation)| {
-            first_lease.and_above().map(|lease| (&**lease, Some(*relation)))
-        });
+        let others =
+            others.flat_map(|(last, relation)| last.and_earlier().map(|lease| (lease, Some(*relation))));
         self.guard.leases().map(|lease| (lease, None)).chain(others)
     }
 
