@@ -446,3 +446,26 @@ async fn recompute_does_not_replace_the_result_of_a_different_request() {
     assert!(matches!(call(2).await, Err(LockError::KeyReused { .. })));
     assert!(call(1).await.unwrap().unwrap().replayed);
 }
+
+#[tokio::test]
+async fn a_result_above_the_limit_is_not_serialised_in_full() {
+    #[derive(Clone, Deserialize)]
+    struct Counted;
+
+    impl Serialize for Counted {
+        fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+            run();
+            serializer.serialize_unit()
+        }
+    }
+
+    // `[null,null]` has 11 bytes.
+    for (len, max_bytes, is_stored) in [(2, 11, true), (2, 10, false), (100_000, 11, false)] {
+        let request = LockManager::in_memory().lock("k").once(DAY).replay().max_replay_bytes(max_bytes);
+        let call = || request.clone().run_once(async { Ok::<_, ()>(vec![Counted; len]) });
+        RUNS.set(0);
+        assert!(call().await.is_ok());
+        assert!(RUNS.get() < 100, "{} elements were serialised", RUNS.get());
+        assert_eq!(call().await.is_ok(), is_stored);
+    }
+}

@@ -2,6 +2,8 @@
 //!
 //! - [`canonical`] encodes a `Serialize` value, independent of the order of its maps.
 
+use std::io;
+
 use serde::{Serialize, de::DeserializeOwned};
 
 mod canonical;
@@ -15,6 +17,27 @@ pub(crate) struct StoredJson {
     pub(crate) read_error: Option<serde_json::Error>,
 }
 
+/// A buffer that stops the serialiser at a size limit, so that a huge result costs neither time nor memory.
+struct LimitedBuffer {
+    bytes: Vec<u8>,
+    max_bytes: usize,
+    is_exceeded: bool,
+}
+
+impl io::Write for LimitedBuffer {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if bytes.len() > self.max_bytes - self.bytes.len() {
+            self.is_exceeded = true;
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
+        self.bytes.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 /// Serialises a result, and reads it back, so that a type that does not survive JSON is reported on the first call
 /// instead of the first retry.
 ///
@@ -24,13 +47,15 @@ pub(crate) fn to_stored<T: Serialize + DeserializeOwned>(
     value: &T,
     max_bytes: usize,
 ) -> Result<StoredJson, String> {
-    let json = serde_json::to_string(value).map_err(|error| error.to_string())?;
-    let bytes = json.len();
-    if bytes > max_bytes {
+    let mut buffer = LimitedBuffer { bytes: Vec::new(), max_bytes, is_exceeded: false };
+    let written = serde_json::to_writer(&mut buffer, value);
+    if buffer.is_exceeded {
         return Err(format!(
-            "the result is {bytes} bytes of JSON and the limit is {max_bytes}; increase `max_replay_bytes`"
+            "the result is more than {max_bytes} bytes of JSON; increase `max_replay_bytes`"
         ));
     }
+    written.map_err(|error| error.to_string())?;
+    let json = String::from_utf8(buffer.bytes).map_err(|error| error.to_string())?;
     // The JSON texts cannot be compared, because the copy's `HashMap` has a different order.
     let encode = |value: &T| Canonical::of(value, Form::Loose).ok().map(|canonical| canonical.bytes);
     match serde_json::from_str(&json) {
