@@ -16,6 +16,7 @@ mod commit;
 mod cover;
 mod database;
 mod done;
+mod dropped_connections;
 mod imports;
 mod incidents;
 mod large_semaphores;
