@@ -2,6 +2,8 @@
 
 use std::path;
 
+const INVALID_HOST: &str = "(invalid host)";
+
 /// Returns the servers and the database that `url` refers to. `variable` reads an environment variable.
 pub(crate) fn server_name(url: &str, variable: impl Fn(&str) -> Option<String>) -> String {
     if let Some((_, rest)) =
@@ -22,9 +24,18 @@ pub(crate) fn server_name(url: &str, variable: impl Fn(&str) -> Option<String>) 
         postgres_name(location, parameters, variable)
     } else if location.is_empty() {
         scheme.to_owned()
+    } else if has_connection_string(location.split('/').next().unwrap_or_default()) {
+        INVALID_HOST.to_owned()
     } else {
         location.trim_end_matches('/').to_owned()
     }
+}
+
+/// Returns whether a host in a list has `=` or `;`, and so may contain a password. Socket paths do not count.
+fn has_connection_string(hosts: &str) -> bool {
+    let hosts = hosts.to_ascii_lowercase().replace("%2c", ",");
+    let mut names = hosts.split(',').filter(|host| !host.starts_with('/'));
+    names.any(|name| ["=", ";", "%3d", "%3b"].iter().any(|sign| name.contains(sign)))
 }
 
 /// Removes `user:password@`, by the same rule as the PostgreSQL store: the password may contain `?` and `@`, but
@@ -49,6 +60,9 @@ fn postgres_name(location: &str, parameters: &str, variable: impl Fn(&str) -> Op
     };
     let hosts = setting("host=", hosts, "PGHOST").unwrap_or_else(|| "localhost".to_owned());
     let hosts = hosts.replace("%2F", "/").replace("%2f", "/");
+    if has_connection_string(&hosts) {
+        return INVALID_HOST.to_owned();
+    }
     let (port, database) = (setting("port=", port, "PGPORT"), setting("dbname=", database, "PGDATABASE"));
     if hosts.starts_with('/') {
         let database = database.map(|name| format!(" (database {name})")).unwrap_or_default();
@@ -85,6 +99,10 @@ mod tests {
             ("postgres://db/shop?password=se@cret", "db/shop"),
             ("postgresql://app@h1:5432,[::1]:5433/shop", "h1:5432,[::1]:5433/shop"),
             ("postgres://[::1]", "[::1]"),
+            ("redlock://h1:6380,password=sec/ret=,ssl=True", "(invalid host)"),
+            ("postgres://db%3Bpassword%3Dsecret/shop", "(invalid host)"),
+            ("postgres:///shop?host=/tmp,password=secret", "(invalid host)"),
+            ("unix:///run/a=b;c/redis.sock", "/run/a=b;c/redis.sock"),
         ] {
             assert_eq!(server_name(url, |_| None), named, "{url}");
         }

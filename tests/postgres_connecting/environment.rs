@@ -196,3 +196,13 @@ fn the_default_revocation_list_is_not_ignored() {
     let output = connect_with(&server, &named_url(&server, "sslmode=verify-full"), &[]);
     assert_mentions(&output, "`~/.postgresql/root.crl` is not supported");
 }
+
+#[tokio::test]
+async fn a_connection_string_in_pghost_is_rejected_without_being_shown() {
+    let server = trusting_server(&[]);
+    // With `hostaddr`, no name is resolved even if the host is accepted.
+    let url = format!("postgres://postgres@:{}/postgres?hostaddr=127.0.0.1", server.port());
+    let output = connect_with(&server, &url, &[("PGHOST", "db.test;Password=hunter2")]);
+    assert_mentions(&output, "invalid PGHOST: a host contains `=` or `;`");
+    assert!(!output.contains("hunter2"), "{output}");
+}

@@ -141,3 +141,19 @@ async fn a_server_with_certificates_is_reached_and_what_is_missing_is_named() {
         }
     }
 }
+
+#[tokio::test]
+async fn no_subcommand_shows_the_key_of_a_connection_string() {
+    // The field is repeated, so that a Redlock URL fails before it resolves a name even if its hosts are accepted.
+    for (url, advice) in [
+        ("a.test:6380,password=hunter2=,ssl=True", "`rediss://:ACCESS_KEY@a.test:6380`"),
+        ("redlock://a.test,pwd=hunter2,pwd=hunter2", "a host contains `=` or `;`"),
+    ] {
+        for arguments in [&["run", "k", "--", "true"][..], &["ls"], &["who", "k"], &["doctor"]] {
+            let outcome = outcome(&mut distlock_at(url, arguments)).await;
+            let output = outcome.stdout + &outcome.stderr;
+            assert_eq!(outcome.status, 64, "{output}");
+            assert!(output.contains(advice) && !output.contains("hunter2"), "{output}");
+        }
+    }
+}

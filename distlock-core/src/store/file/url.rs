@@ -4,7 +4,7 @@ use std::path::{self, PathBuf};
 
 use crate::store::{
     overrides::Overrides,
-    url::{query, stray},
+    url::{host, query, stray},
 };
 
 /// Parses the part of a URL after `file:`, and merges its settings into `builder`. Returns an absolute path, so
@@ -45,7 +45,9 @@ fn host_advice(path: &str) -> String {
     match path.strip_prefix("localhost/") {
         Some(path) => format!("{problem}; write `file:///{path}`"),
         // Do not repeat what may be a password.
-        None if path.contains([':', '@']) => format!("{problem}; write `file:///path`, with three slashes"),
+        None if path.contains([':', '@']) || host::check(path).is_err() => {
+            format!("{problem}; write `file:///path`, with three slashes")
+        }
         None => format!(
             "{problem}; write `file:///{path}` for an absolute path, or `file://./{path}` for a relative one"
         ),

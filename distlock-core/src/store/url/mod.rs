@@ -1,12 +1,13 @@
 //! The parts of a URL that are the same for all stores.
 //!
 //! [`stray`] splits off the query string and rejects stray text, [`query`] has the parameters that all stores
-//! share, and `duration` parses the durations in them.
+//! share, and `duration` parses the durations in them. [`host`] keeps connection strings out of host names.
 //!
 //! Error messages show only the scheme and recognised parameter names, because any other part of a URL may
-//! contain a password.
+//! contain a password. The exception is the plain `host:port` at the start of an Azure connection string.
 
 mod duration;
+pub(super) mod host;
 pub(super) mod query;
 pub(super) mod stray;
 
@@ -26,6 +27,7 @@ pub(super) fn split_scheme(url: &str) -> Result<(&str, &str), String> {
     let ends_with_namespace =
         url.rsplit(['?', '&']).next().is_some_and(|last| last.starts_with("namespace="));
     let url = if ends_with_namespace { url } else { url.trim_end_matches(is_invisible) };
+    host::reject_azure_string(url)?;
     if let Some(advice) = advice_for_other_format(url) {
         return Err(advice.to_owned());
     }

@@ -11,7 +11,7 @@ use crate::{
     store::{
         overrides::Overrides,
         redis::{Endpoint, RedisStore, cluster::ClusterStore, settings::RedisSettings},
-        url::query,
+        url::{host, query},
     },
     telemetry::events,
     types::error::LockError,
@@ -71,7 +71,9 @@ fn seeds<'a>(urls: impl IntoIterator<Item = &'a str>) -> Result<(Vec<Endpoint>, 
 }
 
 fn parse(url: &str, kind: Kind) -> Result<(Endpoint, Overrides), LockError> {
+    host::reject_azure_string(url).map_err(LockError::config)?;
     let endpoint = Endpoint::from_url(url)?;
+    host::check(endpoint.host_name()).map_err(LockError::config)?;
     let url = url.split('#').next().unwrap_or_default().trim();
     let name = url.split(':').next().unwrap_or_default().to_ascii_lowercase();
     let scheme = Scheme { kind, ..Scheme::of(&name) };
