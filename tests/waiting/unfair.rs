@@ -206,3 +206,43 @@ fn a_release_that_moves_to_another_runtime_during_the_yield_does_not_pass_the_le
     assert_ne!(second.block_on(owner(&locks)), before);
     first.block_on(async { in_time(SOON, next).await.unwrap().release().await.unwrap() });
 }
+
+/// Runs 100 unfair calls on a free key, and returns how many scripts that took. Each release is a script.
+async fn scripts_of_a_crowd(server: &RedisServer, locks: &LockManager, body_awaits: bool) -> u64 {
+    let before = scripts(server).await;
+    let body = move || async move {
+        if body_awaits {
+            tokio::task::yield_now().await;
+        }
+    };
+    let tasks: JoinSet<_> = (0..100).map(|_| request(locks).fair(false).wait_forever().run(body())).collect();
+    assert!(in_time(SOON * 4, tasks.join_all()).await.iter().all(Result::is_ok));
+    scripts(server).await - before
+}
+
+#[tokio::test]
+async fn a_manager_that_can_queue_passes_leases_on_without_a_rival() {
+    for body_awaits in [true, false] {
+        let server = RedisServer::start();
+        let (locks, since) = (manager(server.url()).await, Instant::now());
+        // One release for every 17 holders, and a few scripts until the connection has subscribed.
+        let scripts = scripts_of_a_crowd(&server, &locks, body_awaits).await;
+        assert!(scripts <= 15 + own_questions(since), "{scripts} scripts, body_awaits = {body_awaits}");
+    }
+}
+
+/// Other processes with the same settings poll too, and can only get the key after a release.
+#[tokio::test]
+async fn a_manager_that_cannot_queue_releases_the_key_after_every_call() {
+    let server = RedisServer::start();
+    let client = redis::Client::open(server.url()).unwrap();
+    let connection = client.get_multiplexed_async_connection().await.unwrap();
+    let supplied = LockManager::builder().connection(connection).connect().await.unwrap();
+    server.command::<()>(&["ACL", "SETUSER", "default", "resetchannels"]).await;
+    for locks in [supplied, manager(server.url()).await] {
+        for body_awaits in [true, false] {
+            let scripts = scripts_of_a_crowd(&server, &locks, body_awaits).await;
+            assert!(scripts >= 100, "{scripts} scripts, body_awaits = {body_awaits}");
+        }
+    }
+}

@@ -203,7 +203,8 @@ impl<'a> Contender<'a> {
         let Self { call, entry, .. } = self;
         let Options { ttl, fenced, fair, renew, .. } = *call.options;
         let terms = LeaseTerms { ttl, allows_takeover: call.options.allows_takeover() };
-        entry.queue_state().accepts_local_hand_over = (!fair && !fenced && renew).then_some(terms);
+        let needs_queue = call.keeper.manager.capabilities.local_hand_over_needs_queue;
+        entry.queue_state().set_local_hand_over((!fair && !fenced && renew).then_some(terms), needs_queue);
         // The start of the current streak of store errors, and the latest error.
         let mut failing = None;
         let is_in_flight = loop {
@@ -352,6 +353,7 @@ impl<'a> Contender<'a> {
         queue_state.schedule_retry(attempted_at);
         if let Err(AttemptError::Busy(seen)) = result {
             queue_state.record_holder(seen.clone(), received);
+            queue_state.is_queueing = Some(self.is_queued());
             self.state.next_attempt_at = self.is_queued().then(|| queue_state.on_queued(received));
         }
     }

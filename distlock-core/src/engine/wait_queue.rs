@@ -122,6 +122,10 @@ pub(crate) struct QueueState {
     pub(crate) retry: Option<(Instant, Backoff)>,
     /// Whether any contender of this queue has been queued or registered at the store.
     pub(crate) was_queued: bool,
+    /// Whether the store queued the contender at its latest busy reply or registration. `None` before the first of those.
+    pub(crate) is_queueing: Option<bool>,
+    /// Whether the latest contender has `fair = false`, but only takes a lease over while the store is queueing.
+    pub(crate) local_hand_over_needs_queue: bool,
     /// Whether a local task was granted the key while others waited, and has not released it yet.
     pub(crate) held_here: bool,
     /// Whether the local holder's lease came from a local hand-over.
@@ -253,11 +257,12 @@ impl WaitQueue {
         self.turns.contenders() > 0 && self.state.lock().retry.is_some()
     }
 
-    /// Whether the store queues waiters for this key, and the waiter behind the local holder has not
-    /// registered for the hand-over yet.
+    /// Whether the store queues waiters for this key, or a contender has to find that out, and the waiter behind the
+    /// local holder has not registered for the hand-over yet.
     pub(crate) fn awaits_contender(&self) -> bool {
         let state = self.state.lock();
-        state.was_queued && state.held_here && state.next.is_none()
+        let must_find_out = state.local_hand_over_needs_queue && state.is_queueing.is_none();
+        (state.was_queued || must_find_out) && state.held_here && state.next.is_none()
     }
 
     /// Takes the waiter that the release about to be sent should hand the key to.
@@ -277,7 +282,7 @@ impl WaitQueue {
 
     /// Whether the contender would take this lease over unchanged.
     pub(crate) fn accepts_local_hand_over(&self, lease: &Lease) -> bool {
-        self.state.lock().accepts_local_hand_over == Some(LeaseTerms::of(lease))
+        self.state.lock().accepts(lease)
     }
 
     /// Hands a lease to the local contender without contacting the store.
@@ -286,7 +291,7 @@ impl WaitQueue {
     /// a turn first.
     pub(crate) fn hand_over_locally(&self, lease: &Lease, now: Moment) -> bool {
         let mut state = self.state.lock();
-        if state.accepts_local_hand_over != Some(LeaseTerms::of(lease)) {
+        if !state.accepts(lease) {
             return false;
         }
         let Some(hand_over) = lease.local_hand_over(now) else { return false };
@@ -333,6 +338,22 @@ impl WaitQueue {
 }
 
 impl QueueState {
+    /// Whether the contender would take this lease over unchanged, and may do so.
+    fn accepts(&self, lease: &Lease) -> bool {
+        self.accepts_local_hand_over == Some(LeaseTerms::of(lease))
+            && (!self.local_hand_over_needs_queue || self.is_queueing == Some(true))
+    }
+
+    /// Records whether a new contender accepts a local hand-over, and on which `terms`.
+    pub(crate) fn set_local_hand_over(&mut self, terms: Option<LeaseTerms>, needs_queue: bool) {
+        self.accepts_local_hand_over = terms;
+        self.local_hand_over_needs_queue = terms.is_some() && needs_queue;
+        // Only a request shows whether the store queues waiters. Behind short holds, the backoff would never elapse.
+        if self.local_hand_over_needs_queue && self.is_queueing.is_none() && self.held_here {
+            self.retry = None;
+        }
+    }
+
     /// Schedules the attempt that follows the one made at `attempted_at`, for whichever waiter is the
     /// contender by then.
     pub(crate) fn schedule_retry(&mut self, attempted_at: Instant) {
@@ -352,6 +373,7 @@ impl QueueState {
     /// lock libraries send none.
     pub(crate) fn on_queued(&mut self, now: Instant) -> Instant {
         self.was_queued = true;
+        self.is_queueing = Some(true);
         self.cap_at_expiry(now + HEARTBEAT_INTERVAL.mul_f64(1.0 - HEARTBEAT_JITTER * sys::fraction()))
     }
 

@@ -66,6 +66,9 @@ pub struct Capabilities {
     pub clock_fences: bool,
     /// The store's failover delay. The manager limits TTLs to it, also if the store was opened separately.
     pub(crate) grant_delay: Option<GrantDelay>,
+    /// Whether a lease may only pass to a local waiter with `fair = false` while the store queues that waiter. Set by
+    /// Redis, where waiters that poll instead have no position, and only get the key in the gap after a release.
+    pub(crate) local_hand_over_needs_queue: bool,
 }
 
 impl Default for Capabilities {
@@ -79,6 +82,7 @@ impl Default for Capabilities {
             reuse_owner: false,
             clock_fences: false,
             grant_delay: None,
+            local_hand_over_needs_queue: false,
         }
     }
 }

@@ -31,7 +31,7 @@ use redis::aio::ConnectionLike;
 use self::settings::{RedisSettings, Role};
 use super::{
     Acquired, Capabilities, Completion, Diagnosis, DiagnosisFuture, Done, Enqueue, Hint, HintFuture,
-    HolderPages, NextWaiter, Store, StoreFuture,
+    HolderPages, NextWaiter, Store, StoreFuture, url::host,
 };
 use crate::{
     telemetry::Outage,
@@ -278,9 +278,11 @@ impl RedisStore {
     /// Creates a store for an endpoint. The store connects on first use.
     ///
     /// # Errors
-    /// Returns [`LockError::Config`] if a timeout is zero.
+    /// Returns [`LockError::Config`] if a timeout is zero, or the host is invalid.
     pub(crate) fn at(endpoint: Endpoint, settings: RedisSettings) -> Result<Self, LockError> {
         settings.common.check()?;
+        // The host of a redis-rs `Client` has not passed distlock's URL parser.
+        host::check(endpoint.host_name()).map_err(LockError::config)?;
         let store = Self::with_waiters(endpoint, settings, Arc::default());
         let weak = Arc::downgrade(&store.inner);
         store
@@ -408,6 +410,7 @@ impl<C: Connector> Store for RedisStore<C> {
             reuse_owner: self.inner.settings.replicas == 0,
             clock_fences: true,
             grant_delay: self.inner.settings.common.grant_delay,
+            local_hand_over_needs_queue: true,
         }
     }
 
