@@ -94,7 +94,12 @@ page!(
     postgres,
     "../docs/postgres.md"
 );
-page!(postgres_operations, "../docs/postgres-operations.md");
+page!(
+    // The password callback only compiles with this feature.
+    #[cfg(any(not(doctest), feature = "postgres"))]
+    postgres_operations,
+    "../docs/postgres-operations.md"
+);
 page!(file, "../docs/file.md");
 page!(monitoring, "../docs/monitoring.md");
 page!(troubleshooting, "../docs/troubleshooting.md");

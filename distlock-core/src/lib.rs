@@ -86,8 +86,6 @@ pub use manager::{
 #[cfg(feature = "replay")]
 pub use replay::{ReplayOutcome, ReplayRequest};
 pub use request::LockRequest;
-#[cfg(feature = "postgres")]
-pub use store::PostgresStore;
 #[cfg(feature = "tls")]
 pub use store::Tls;
 pub use store::{
@@ -97,6 +95,8 @@ pub use store::{
 };
 #[cfg(feature = "redis")]
 pub use store::{ClusterStore, RedisStore};
+#[cfg(feature = "postgres")]
+pub use store::{PostgresLogin, PostgresStore};
 pub use types::clock::Moment;
 pub use types::error::{KeyFault, LockError, LostReason, Setting, StoreError, StoreErrorKind};
 pub use types::holder::{Holder, HolderId, HolderKind, InvalidHolderId, OpenTransaction};

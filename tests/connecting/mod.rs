@@ -17,6 +17,7 @@ mod acl_without_scripts;
 mod bad_input;
 mod certificates;
 mod clusters;
+mod connection_strings;
 mod credentials;
 mod custom_stores;
 mod diagnosis;
@@ -30,6 +31,8 @@ mod proxies;
 mod refusals;
 mod sentinels;
 mod set_up;
+#[cfg(target_os = "linux")]
+mod slow_dns;
 mod sockets;
 mod stray_replies;
 mod stray_text;

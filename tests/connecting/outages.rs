@@ -35,6 +35,7 @@ async fn a_timeout_while_connecting_suggests_that_the_server_is_down() {
         let builder = LockManager::builder().url(&url).connect_timeout(Duration::from_millis(100));
         let error = builder.connect().await.unwrap_err();
         assert!(error.to_string().contains("is the server running?"), "{url}: {error}");
+        assert!(error.to_string().contains("`connect_timeout`"), "{url}: {error}");
     }
 }
 

@@ -17,6 +17,8 @@ mod environment;
 mod fallback;
 mod hosts;
 mod mocks;
+mod password_callback;
+mod password_file;
 mod poolers;
 mod refusals;
 mod schema;

@@ -35,6 +35,8 @@ mod run_waiting;
 #[cfg(target_os = "linux")]
 mod scene;
 mod semaphores;
+#[cfg(target_os = "linux")]
+mod slow_dns;
 mod terminal;
 mod top;
 mod topologies;

@@ -5,6 +5,8 @@ use std::{fmt, sync::Arc, time::Duration};
 use tokio::runtime::Handle;
 
 use super::handle::LockManager;
+#[cfg(feature = "postgres")]
+use crate::store::password::{PasswordCallback, PostgresLogin};
 #[cfg(feature = "redis")]
 use crate::store::redis::settings::{RedisSettings, Security};
 use crate::{
@@ -12,7 +14,7 @@ use crate::{
         MemoryStore, QuorumStore, Store,
         factory::{Opened, Probe, StoreFactory},
         overrides::{Accepts, Overrides},
-        retry::send_with_retries,
+        retry::{send_with_retries, wait_for_lookups},
         schemes::{self, AnyFactory},
         settings::{SchemaMode, Settings},
         url::SUPPORTED_URLS,
@@ -92,7 +94,7 @@ impl LockManager {
     ///   sentinel, a replica or standby, a version older than Redis 6.2, Valkey 7.2 or PostgreSQL 13, or a
     ///   server that forbids a command needed to release locks.
     /// - [`LockError::Store`] if the server is unreachable or does not respond. The connect timeout and the
-    ///   response timeout are 1 s each by default, or 5 s on PostgreSQL.
+    ///   response timeout are 1 s each by default, or 5 s on PostgreSQL. Slow DNS lookups get up to 15 s.
     ///
     /// # Cancel safety
     /// This method is cancel safe. Dropping the future leaves nothing to clean up.
@@ -295,6 +297,49 @@ impl LockManagerBuilder {
         self
     }
 
+    /// Sets an async callback that returns the PostgreSQL password, for passwords that change, such as IAM tokens.
+    ///
+    /// distlock calls it for each new connection, and does not cache the result. Return the password as a `String`,
+    /// or a [`PostgresLogin`] to set the user name too. The result replaces a password from the URL, the environment
+    /// or [`password`](Self::password). The password appears in no message, log or `Debug` output.
+    ///
+    /// The callback runs on distlock's background runtime, and is cancelled when
+    /// [`connect_timeout`](Self::connect_timeout) elapses. **It must not block,** because that runtime's only thread
+    /// also renews every lease. If the callback needs your application's runtime, for example through a shared HTTP
+    /// client, it is blocked whenever that runtime is blocked.
+    ///
+    /// If the callback fails, panics or times out, or the server rejects its password, the attempt to connect fails
+    /// with a transient [`LockError::Store`]. Renewals and calls with `wait` retry, and [`connect`](Self::connect)
+    /// returns the error. The message includes the callback's own error, so keep secrets out of that error.
+    ///
+    /// This requires a PostgreSQL URL. With any other store, building fails with [`LockError::Config`].
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # extern crate distlock_core as distlock;
+    /// # async fn example() -> Result<(), distlock::LockError> {
+    /// let manager = distlock::LockManager::builder()
+    ///     .url("postgres://app@db.internal/shop?sslmode=verify-full")
+    ///     .password_callback(|| async {
+    ///         let password = tokio::fs::read_to_string("/run/secrets/db-password").await?;
+    ///         Ok::<_, std::io::Error>(password.trim_end().to_owned())
+    ///     })
+    ///     .connect()
+    ///     .await?;
+    /// # Ok(()) }
+    /// ```
+    #[cfg(feature = "postgres")]
+    #[doc(alias("IAM", "RDS", "Vault", "Entra", "rotation"))]
+    pub fn password_callback<F, L, E>(mut self, callback: impl Fn() -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<L, E>> + Send + 'static,
+        L: Into<PostgresLogin>,
+        E: Into<Box<dyn std::error::Error + Send + Sync>>,
+    {
+        self.settings.password_callback = Some(PasswordCallback::new(callback));
+        self
+    }
+
     /// Sets the prefix for all keys. The default is `lock`.
     ///
     /// With the default, a lock on `order:42` is stored as `lock:order:42`. With an empty namespace,
@@ -357,7 +402,9 @@ impl LockManagerBuilder {
     /// Sets how long each attempt to open a connection may take.
     ///
     /// The timeout must be greater than zero. The default is 1 s, or 5 s on PostgreSQL. This applies to URLs
-    /// and clients.
+    /// and clients. Raise it for a distant server, because a connection with TLS takes about five round trips.
+    ///
+    /// A DNS lookup that takes longer continues in the background, and its result serves the next attempts.
     ///
     /// # Examples
     /// ```no_run
@@ -466,6 +513,8 @@ impl LockManagerBuilder {
 
     /// Creates the manager, and checks that the server is reachable and supports locks.
     ///
+    /// If DNS lookups are slow, this starts new attempts to connect for up to 15 s.
+    ///
     /// Redis settings that weaken the lock's guarantees are logged as warnings. For a full report, or to check
     /// PostgreSQL's settings, call [`diagnose`](LockManager::diagnose).
     ///
@@ -534,7 +583,7 @@ impl LockManagerBuilder {
 fn probe_by_inspecting(store: Arc<impl Store>, namespace: &str) -> Probe {
     let key = Key::stored(namespace, "distlock-probe");
     Box::pin(async move {
-        match send_with_retries(|| store.inspect(&key)).await {
+        match wait_for_lookups(|| send_with_retries(|| store.inspect(&key))).await {
             // The server is up, and its ACL may well allow the keys and commands that locks need.
             Err(error) if error.kind() == StoreErrorKind::Refused && error.denial().is_some() => Ok(()),
             response => response.map(drop),

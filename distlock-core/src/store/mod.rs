@@ -12,7 +12,9 @@
 //! - `url`: the parts of a URL that are the same for all stores
 //! - `overrides`: merging the settings of the URL and the builder
 //! - `settings`: the settings that any store gets
-//! - `retry`: resending a command after a broken connection
+//! - `password`: the callback for PostgreSQL passwords that change
+//! - `resolver`: DNS lookups that outlive an attempt to connect
+//! - `retry`: resending a command after a broken connection or a slow DNS lookup
 //! - `contract`: the trait, and the types of its operations
 //! - `diagnosis`: the report of the server checks
 //! - `grant`: what a grant carries if transactions can verify it
@@ -28,10 +30,14 @@ pub(crate) mod grant;
 pub(crate) mod memory;
 pub(crate) mod overrides;
 #[cfg(feature = "postgres")]
+pub(crate) mod password;
+#[cfg(feature = "postgres")]
 pub(crate) mod postgres;
 mod quorum;
 #[cfg(feature = "redis")]
 pub(crate) mod redis;
+#[cfg(any(feature = "redis", feature = "postgres"))]
+mod resolver;
 pub(crate) mod retry;
 pub(crate) mod rules;
 pub(crate) mod schemes;
@@ -49,6 +55,8 @@ pub use file::FileStore;
 #[doc(hidden)]
 pub use file::share_presence;
 pub use memory::MemoryStore;
+#[cfg(feature = "postgres")]
+pub use password::PostgresLogin;
 #[cfg(feature = "postgres")]
 pub use postgres::PostgresStore;
 pub use quorum::QuorumStore;

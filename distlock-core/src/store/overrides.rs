@@ -34,6 +34,8 @@ pub(crate) struct Overrides {
 pub(crate) struct Accepts {
     /// `username` and `password`.
     pub(crate) login: bool,
+    #[cfg(feature = "postgres")]
+    pub(crate) password_callback: bool,
     /// `replicas` and `failover_delay`.
     pub(crate) replication: bool,
     /// Other stores ignore `restart_delay` without an error.
@@ -52,6 +54,13 @@ impl Accepts {
             ("replicas", overrides.replicas.is_some_and(|count| count > 0), self.replication, one_server),
             ("username", settings.username.is_some(), self.login, server),
             ("password", settings.password.is_some(), self.login, server),
+            #[cfg(feature = "postgres")]
+            (
+                "password_callback",
+                settings.password_callback.is_some(),
+                self.password_callback,
+                "a `postgres://` URL (Redis has `.credentials(..)`, and `PostgresStore` has its own method)",
+            ),
             ("tls", settings.redis_only.has_tls, self.tls, "a TLS URL, such as `rediss://host`"),
             (
                 "sentinel_tls",

@@ -1,20 +1,34 @@
 //! Resends a command after a broken connection. An idle connection is often found to be broken only when it
 //! is next used.
+//!
+//! Also repeats a check of the server while a DNS lookup is slow.
 
 use std::{
     future::poll_fn,
     panic::{AssertUnwindSafe, catch_unwind},
     task::{Context, Poll},
+    time::Duration,
 };
 
 use futures_util::FutureExt;
-use tokio::task::unconstrained;
+use tokio::{
+    task::unconstrained,
+    time::{Instant, sleep},
+};
 
 use super::contract::StoreFuture;
 use crate::types::error::{StoreError, StoreErrorKind};
 
 /// The maximum number of times that a command is resent.
 const MAX_RESENDS: u8 = 2;
+
+/// How long `connect` and `diagnose` wait for DNS lookups. With a name server down, glibc takes 5 s for each, and
+/// Sentinel and Redis Cluster need two in a row.
+const MAX_LOOKUP_WAIT: Duration = Duration::from_secs(15);
+const LOOKUP_RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// How the message of a slow DNS lookup starts.
+pub(super) const SLOW_LOOKUP: &str = "timed out waiting for the DNS lookup of";
 
 /// An in-flight command that is resent if its connection breaks.
 pub(crate) struct Resending<T> {
@@ -85,6 +99,36 @@ impl<T> Resending<T> {
 pub(crate) async fn send_with_retries<T>(send: impl Fn() -> StoreFuture<T>) -> Result<T, StoreError> {
     let mut command = Resending::new(send());
     poll_fn(|cx| command.poll(cx, &send)).await
+}
+
+/// Returns whether a slow DNS lookup is among the causes of a transient error.
+///
+/// This reads the message, because nothing else remains when the errors of several hosts, sentinels or nodes are
+/// combined.
+pub(super) fn is_slow_lookup(error: &StoreError) -> bool {
+    error.is_transient() && error.to_string().contains(SLOW_LOOKUP)
+}
+
+/// Repeats `attempt` for up to [`MAX_LOOKUP_WAIT`] while it fails because of a slow DNS lookup.
+pub(crate) async fn wait_for_lookups<T, F>(attempt: impl Fn() -> F) -> Result<T, StoreError>
+where
+    F: Future<Output = Result<T, StoreError>>,
+{
+    let deadline = Instant::now() + MAX_LOOKUP_WAIT;
+    let mut was_slow = false;
+    loop {
+        let error = match attempt().await {
+            Err(error) if error.is_transient() && Instant::now() < deadline => error,
+            result => return result,
+        };
+        // The attempt in which a lookup finishes may have too little time left, so it does not count.
+        let is_slow = is_slow_lookup(&error);
+        if !is_slow && !was_slow {
+            return Err(error);
+        }
+        was_slow = is_slow;
+        sleep(LOOKUP_RETRY_DELAY).await;
+    }
 }
 
 /// Polls a command once with a no-op waker, for a caller that cannot wait. Returns `None` if the command is

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+#[cfg(feature = "postgres")]
+use super::password::PasswordCallback;
 use crate::types::{
     error::LockError,
     limits::{DEFAULT_CONNECT_TIMEOUT, DEFAULT_NAMESPACE, DEFAULT_RESPONSE_TIMEOUT, GrantDelay},
@@ -27,6 +29,8 @@ pub(crate) struct Settings {
     /// The builder's username, which is not part of the URL or client.
     pub(crate) username: Option<String>,
     pub(crate) password: Option<String>,
+    #[cfg(feature = "postgres")]
+    pub(crate) password_callback: Option<PasswordCallback>,
     pub(crate) redis_only: RedisOnly,
 }
 
@@ -62,6 +66,8 @@ impl Default for Settings {
             schema_mode: SchemaMode::Create,
             username: None,
             password: None,
+            #[cfg(feature = "postgres")]
+            password_callback: None,
             redis_only: RedisOnly::default(),
         }
     }

@@ -6,6 +6,7 @@
 mod cluster_faults;
 mod delaying_proxy;
 mod example;
+mod fake_dns;
 mod gate;
 pub mod judge;
 mod pgbouncer;
@@ -24,6 +25,7 @@ mod wait;
 pub use cluster_faults::Role;
 pub use delaying_proxy::{DelayingProxy, Delays};
 pub use example::example;
+pub use fake_dns::FakeDns;
 pub use gate::Gate;
 pub use pgbouncer::PgBouncer;
 pub use postgres_server::PostgresServer;

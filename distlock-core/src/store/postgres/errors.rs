@@ -130,7 +130,7 @@ const SEPARATE_POOL_ADVICE: &str =
 /// so this message also has to fit a direct connection.
 pub(super) fn setup_timed_out(timeout: Duration) -> StoreError {
     let detail = format!(
-        "timed out connecting after {timeout:?}; the server is stalled, or is behind a pooler whose pool is full; \
+        "timed out connecting after {timeout:?} (`connect_timeout`); the server is stalled, or is behind a pooler whose pool is full; \
          {SEPARATE_POOL_ADVICE}"
     );
     StoreError::new(Unreachable, detail)
@@ -151,12 +151,13 @@ pub(super) fn closed() -> StoreError {
 /// Returns whether a Redis server is listening at `host`. Redis silently waits for more input after
 /// PostgreSQL's handshake, so without this test the user would only see a timeout.
 pub(super) async fn is_redis(host: &Host) -> bool {
-    let Some(address) = host.tcp_address() else { return false };
+    let limit = Duration::from_secs(1);
     let ping = async {
-        let mut stream = TcpStream::connect(address).await?;
+        let addresses: Vec<_> = host.resolve(limit).await?.iter().filter_map(Host::tcp_address).collect();
+        let mut stream = TcpStream::connect(&*addresses).await?;
         stream.write_all(b"PING\r\n").await?;
         stream.read_u8().await
     };
     // `+PONG`, or an error such as `-NOAUTH`.
-    matches!(timeout(Duration::from_secs(1), ping).await, Ok(Ok(b'+' | b'-')))
+    matches!(timeout(limit, ping).await, Ok(Ok(b'+' | b'-')))
 }

@@ -17,7 +17,7 @@ use tokio::{
 
 use crate::{
     runtime::PerRuntime,
-    store::{Capabilities, Store, StoreFuture, cache::SweptMap},
+    store::{Capabilities, Store, StoreFuture, cache::SweptMap, retry::is_slow_lookup},
     telemetry::events,
     types::{
         error::{StoreError, StoreErrorKind},
@@ -119,8 +119,13 @@ impl Node {
         let Some(outage) = self.outages.current() else { return Ok(()) };
         match &*outage.lock() {
             Some(outage) if outage.is_being_probed() => {
-                Err(StoreError::new(StoreErrorKind::Unavailable, "skipped after an earlier failure")
-                    .with_source(outage.error.clone()))
+                let mut error =
+                    StoreError::new(StoreErrorKind::Unavailable, "skipped after an earlier failure");
+                // `connect` waits for as long as the message names a lookup.
+                if is_slow_lookup(&outage.error) {
+                    error = error.with_advice(&outage.error.to_string());
+                }
+                Err(error.with_source(outage.error.clone()))
             }
             _ => Ok(()),
         }
@@ -209,8 +214,11 @@ async fn probe(node: Weak<Node>) {
             sleep(backoff.next_delay()).await;
             let inspect = node.upgrade().map(|node| node.store.inspect(&Key::stored("", PROBE_KEY)));
             let Some(inspect) = inspect else { return };
-            if !inspect.await.is_err_and(|error| means_down(&error)) {
-                return;
+            let Some(error) = inspect.await.err().filter(means_down) else { return };
+            if let Some(outage) = node.upgrade().and_then(|node| node.outages.current())
+                && let Some(outage) = &mut *outage.lock()
+            {
+                outage.error = error;
             }
         }
     });

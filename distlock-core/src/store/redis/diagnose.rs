@@ -15,7 +15,7 @@ use super::{
     subscriptions::MAX_HANG_UPS,
 };
 use crate::{
-    store::{Check, CheckState, CheckSubject, Right, ServerDiagnosis},
+    store::{Check, CheckState, CheckSubject, Right, ServerDiagnosis, retry::wait_for_lookups},
     types::error::{Denial, StoreError, StoreErrorKind},
 };
 
@@ -80,7 +80,7 @@ impl Preflight {
 
     /// Sends the same probes as for a first connection, or as many of them as a proxy allows.
     async fn run_probes(&self, store: &Arc<Inner>) -> Result<ProbeResults<'_>, StoreError> {
-        let connection = store.connection().await?;
+        let connection = wait_for_lookups(|| store.connection()).await?;
         let mut results = if self.is_bypassed.load(Ordering::Relaxed) {
             probes::send_keyed(&mut &*connection, &self.server).await?
         } else {

@@ -188,7 +188,7 @@ pub(super) fn classify_connect_error(error: RedisError, server: &ConnectionInfo)
     let detail = match error.kind() {
         // A plaintext server reads the TLS handshake as an incomplete command and waits for the rest.
         TimedOut if by_tls => &format!(
-            "timed out connecting with TLS; {} If this is not the server's TLS port, use that port, or a scheme \
+            "timed out connecting with TLS; {}. If this is not the server's TLS port, use that port, or a scheme \
              without TLS such as `redis://`",
             StoreError::IS_IT_RUNNING
         ),

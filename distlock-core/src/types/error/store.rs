@@ -210,7 +210,8 @@ impl StoreError {
     /// The advice for a timeout while connecting. Windows takes about two seconds to refuse a connection, so a server that
     /// is down causes a timeout there.
     #[cfg(any(feature = "redis", feature = "postgres"))]
-    pub(crate) const IS_IT_RUNNING: &str = "is the server running?";
+    pub(crate) const IS_IT_RUNNING: &str =
+        "is the server running? If it is far away, raise `connect_timeout`";
 
     pub(crate) fn panicked() -> Self {
         Self::new(StoreErrorKind::Nonsense, "the store panicked")

@@ -2,19 +2,23 @@
 
 use std::sync::Arc;
 
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout, timeout_at};
 use tokio_postgres::config::SslMode;
 
 use super::{
     Connection, Session,
     encryption::{Encryption, WatchedTls},
-    login_errors, within_connect_timeout,
+    login_errors,
 };
 use crate::{
-    store::postgres::{
-        errors,
-        url::{Config, Host},
-        waiters::Waiters,
+    store::{
+        PostgresLogin,
+        postgres::{
+            errors,
+            url::{Config, Host},
+            waiters::Waiters,
+        },
+        resolver,
     },
     telemetry::events,
     types::error::{StoreError, StoreErrorKind},
@@ -31,9 +35,17 @@ impl Connection {
         waiters: &Arc<Waiters>,
     ) -> Result<(Self, Session), StoreError> {
         let mut failures = Vec::new();
-        for host in &config.hosts {
+        // All lookups start now, so that their delays do not add up.
+        let (limit, start) = (config.connect_timeout, Instant::now());
+        let lookups: Vec<_> = config.hosts.iter().map(|host| host.resolve(limit)).collect();
+        for (host, lookup) in config.hosts.iter().zip(lookups) {
             let attempt = async {
-                let addresses = within_connect_timeout(config, resolve(host)).await?;
+                let addresses = timeout_at(start + limit, lookup)
+                    .await
+                    .map_err(|_| resolver::timed_out(host.name(), limit))?
+                    .map_err(|error| {
+                        StoreError::new(StoreErrorKind::Unreachable, format!("failed to connect: {error}"))
+                    })?;
                 Self::to_any_address(config, &addresses, channel, waiters).await
             };
             match attempt.await {
@@ -55,9 +67,16 @@ impl Connection {
         for host in addresses {
             // The driver's own timeout does not cover the handshake, so a silent address would hide the next one.
             let attempt = async {
-                let start = Instant::now();
-                let mut connection =
-                    within_connect_timeout(config, Self::to_host(config, host, channel, waiters)).await?;
+                let (limit, start) = (config.connect_timeout, Instant::now());
+                let callback = config.password_callback.lock().clone();
+                let login = match callback {
+                    Some(callback) => Some(callback.call(limit).await?),
+                    None => None,
+                };
+                let connect = Box::pin(Self::to_host(config, host, login.as_ref(), channel, waiters));
+                let mut connection = timeout(limit.saturating_sub(start.elapsed()), connect)
+                    .await
+                    .map_err(|_| errors::connect_timed_out(limit))??;
                 let read = async |connection: &mut Self| connection.session(config, channel).await;
                 let session = connection.set_up(config, start, read).await?;
                 connection.is_direct = session.is_direct;
@@ -77,10 +96,21 @@ impl Connection {
     async fn to_host(
         config: &Config,
         host: &Host,
+        login: Option<&PostgresLogin>,
         channel: &str,
         waiters: &Arc<Waiters>,
     ) -> Result<Self, StoreError> {
         let mut options = config.options_for(host, channel);
+        if let Some(login) = login {
+            options.password(&login.password);
+            if let Some(username) = &login.username {
+                options.user(username);
+            }
+        }
+        let classify = |error: &tokio_postgres::Error, password: Option<&[u8]>| match login {
+            Some(login) => login_errors::of_callback_login(error, login),
+            None => login_errors::of_connect(error, password),
+        };
         let tls = WatchedTls::new(config.tls.clone());
         let ((client, socket), encryption) = match options.connect(tls.clone()).await {
             Ok(connected) => (connected, encryption_of(config, host, tls.has_started())),
@@ -88,7 +118,7 @@ impl Connection {
                 let may_fall_back = options.get_ssl_mode() == SslMode::Prefer
                     && tls.has_started()
                     && login_errors::may_be_caused_by_tls(&error);
-                let error = login_errors::of_connect(&error, options.get_password());
+                let error = classify(&error, options.get_password());
                 if !may_fall_back {
                     return Err(error);
                 }
@@ -97,7 +127,8 @@ impl Connection {
                 match options.ssl_mode(SslMode::Disable).connect(tls).await {
                     Ok(connected) => (connected, Encryption::Dropped(error)),
                     Err(fallback) => {
-                        return Err(login_errors::of_fallback(&error, &fallback, options.get_password()));
+                        let classified = classify(&fallback, options.get_password());
+                        return Err(login_errors::of_fallback(&error, &fallback, &classified));
                     }
                 }
             }
@@ -109,11 +140,6 @@ impl Connection {
         connection.encryption = encryption;
         Ok(connection)
     }
-}
-
-async fn resolve(host: &Host) -> Result<Vec<Host>, StoreError> {
-    let failed = |error| StoreError::new(StoreErrorKind::Unreachable, format!("failed to connect: {error}"));
-    host.resolve().await.map_err(failed)
 }
 
 fn encryption_of(config: &Config, host: &Host, uses_tls: bool) -> Encryption {

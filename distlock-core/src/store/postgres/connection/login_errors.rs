@@ -12,7 +12,10 @@ use tokio_postgres::{
 };
 
 use crate::{
-    store::postgres::errors::{self, describe},
+    store::{
+        PostgresLogin,
+        postgres::errors::{self, describe},
+    },
     types::error::{
         StoreError,
         StoreErrorKind::{self, Refused, Unavailable, Unreachable},
@@ -69,6 +72,35 @@ pub(super) fn of_connect(error: &Error, password: Option<&[u8]>) -> StoreError {
     StoreError::new(kind, detail)
 }
 
+/// Like [`of_connect`], for a login from the password callback. A rejection is transient, because the callback's next
+/// result may be accepted.
+pub(super) fn of_callback_login(error: &Error, login: &PostgresLogin) -> StoreError {
+    let classified = of_connect(error, Some(login.password.as_bytes()));
+    let Some(db) = error.as_db_error() else { return classified };
+    // The server quotes the user name, and a proxy may quote a token that it cannot parse.
+    let mut detail = classified.to_string();
+    if !login.password.is_empty() {
+        detail = detail.replace(&login.password, "(hidden)");
+    }
+    if let Some(username) = &login.username {
+        detail = detail.replace(&format!("\"{username}\""), "(hidden)");
+    }
+    // An expired role or token is not always reported as a wrong password.
+    if db.code().code().starts_with("28") || is_wrong_password(db) {
+        StoreError::new(
+            Unavailable,
+            format!("the server rejected the login from the password callback: {detail}"),
+        )
+    } else {
+        StoreError::new(classified.kind(), detail)
+    }
+}
+
+fn is_wrong_password(db: &DbError) -> bool {
+    *db.code() == SqlState::INVALID_PASSWORD
+        || ["authentication failed", "no such user"].iter().any(|text| db.message().contains(text))
+}
+
 /// Classifies the error of a query about the server. A pooler may accept a login by itself, and only report its
 /// trouble when the first query needs a server connection.
 pub(super) fn of_query(error: Error) -> StoreError {
@@ -86,7 +118,7 @@ fn of_rejected_login(db: &DbError, password: Option<&[u8]>) -> StoreError {
     // A pooler uses one code for most errors, so only its messages tell them apart.
     let mentions = |text| db.message().contains(text);
     let (kind, advice) = match db.code().code() {
-        code if code == "28P01" || mentions("authentication failed") || mentions("no such user") => {
+        _ if is_wrong_password(db) => {
             if password.and_then(<[u8]>::last).is_some_and(u8::is_ascii_whitespace) {
                 (Refused, "; the password ends with whitespace, possibly a trailing newline from a file")
             } else {
@@ -191,8 +223,7 @@ pub(super) fn may_be_caused_by_tls(error: &Error) -> bool {
 }
 
 /// Combines the errors of a login with TLS and of the fallback without it.
-pub(super) fn of_fallback(with_tls: &StoreError, without_tls: &Error, password: Option<&[u8]>) -> StoreError {
-    let fallback = of_connect(without_tls, password);
+pub(super) fn of_fallback(with_tls: &StoreError, without_tls: &Error, fallback: &StoreError) -> StoreError {
     // If the server only accepts TLS, the first error decides whether a retry can succeed.
     let kind = if may_be_caused_by_tls(without_tls) { with_tls.kind() } else { fallback.kind() };
     StoreError::new(kind, format!("{with_tls}; without TLS: {fallback}"))

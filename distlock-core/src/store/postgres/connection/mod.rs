@@ -229,11 +229,3 @@ impl Drop for Connection {
         self.driver.abort();
     }
 }
-
-async fn within_connect_timeout<T>(
-    config: &Config,
-    step: impl Future<Output = Result<T, StoreError>>,
-) -> Result<T, StoreError> {
-    let limit = config.connect_timeout;
-    timeout(limit, Box::pin(step)).await.map_err(|_| errors::connect_timed_out(limit))?
-}

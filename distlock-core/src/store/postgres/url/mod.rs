@@ -7,19 +7,27 @@
 //! - `verifier` verifies the server's certificate.
 //! - `ssl_mode` has the levels of protection.
 
-use std::{fmt, io, net::IpAddr, path::Path, sync::atomic::AtomicBool, time::Duration};
+use std::{
+    fmt, io,
+    net::{IpAddr, SocketAddr},
+    path::Path,
+    sync::atomic::AtomicBool,
+    time::Duration,
+};
 
-use tokio::net::lookup_host;
 use tokio_postgres::config::{ChannelBinding, SslMode};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 use crate::{
     store::{
         overrides::Overrides,
+        password::PasswordCallback,
+        resolver,
         settings::{SchemaMode, Settings},
-        url::query,
+        url::{host, query},
     },
     types::{error::LockError, token::Label},
+    util::sync::Mutex,
 };
 
 mod keywords;
@@ -56,6 +64,8 @@ pub(super) struct Config {
     pub(super) schema_mode: SchemaMode,
     /// Whether any connection with these settings has found or created the schema.
     pub(super) has_seen_schema: AtomicBool,
+    /// Replaces the password in `options`. `PostgresStore::password_callback` sets it after the store has been opened.
+    pub(super) password_callback: Mutex<Option<PasswordCallback>>,
     /// The driver's settings, without a host.
     options: tokio_postgres::Config,
     /// Follows the channel in the connection's `application_name`.
@@ -129,6 +139,7 @@ impl Config {
             has_pooler: keywords.get("pgbouncer") == Some("true"),
             schema_mode: settings.schema_mode,
             has_seen_schema: AtomicBool::new(false),
+            password_callback: Mutex::new(settings.password_callback.clone()),
             options,
             application: keywords.get("application_name").unwrap_or_else(|| label()).to_owned(),
         })
@@ -183,6 +194,10 @@ fn driver_options(keywords: &Keywords) -> Result<tokio_postgres::Config, String>
 fn hosts(keywords: &Keywords) -> Result<Vec<Host>, String> {
     let list = |name| keywords.get(name).unwrap_or_default().split(',').map(str::trim).collect::<Vec<_>>();
     let (names, addresses, ports) = (list("host"), list("hostaddr"), list("port"));
+    for name in names.iter().filter(|name| !name.starts_with('/')) {
+        host::check(name)
+            .map_err(|why| if keywords.is_in_url("host") { why } else { format!("invalid PGHOST: {why}") })?;
+    }
     let count = names.len().max(addresses.len());
     let fits = |list: &[&str]| list.len() == count || list == [""];
     if !fits(&names) || !fits(&addresses) || (ports.len() != count && ports.len() != 1) {
@@ -223,14 +238,19 @@ impl Host {
     }
 
     /// Returns a copy of this host for each of its IP addresses. A Unix socket has none, and is returned as it is.
-    pub(super) async fn resolve(&self) -> io::Result<Vec<Self>> {
-        if self.is_socket() || self.address.is_some() {
-            return Ok(vec![self.clone()]);
+    ///
+    /// The lookup starts before the first poll. The caller applies `connect_timeout`.
+    pub(super) fn resolve(&self, connect_timeout: Duration) -> impl Future<Output = io::Result<Vec<Self>>> {
+        let needs_lookup = !self.is_socket() && self.address.is_none();
+        let lookup = needs_lookup.then(|| resolver::resolve(&self.name, self.port, connect_timeout));
+        async move {
+            let Some(lookup) = lookup else { return Ok(vec![self.clone()]) };
+            Ok(lookup
+                .await?
+                .iter()
+                .map(|address| Self { address: Some(address.ip()), ..self.clone() })
+                .collect())
         }
-        let addresses = lookup_host((&*self.name, self.port)).await?;
-        let hosts: Vec<_> =
-            addresses.map(|address| Self { address: Some(address.ip()), ..self.clone() }).collect();
-        if hosts.is_empty() { Err(io::Error::other("the host name has no address")) } else { Ok(hosts) }
     }
 
     pub(super) fn name(&self) -> &str {
@@ -246,10 +266,9 @@ impl Host {
         self.is_socket() || self.address.is_some_and(|address| address.to_canonical().is_loopback())
     }
 
-    /// Returns the host and port to connect to, or `None` for a Unix socket.
-    pub(super) fn tcp_address(&self) -> Option<(String, u16)> {
-        let host = self.address.map_or_else(|| self.name.clone(), |address| address.to_string());
-        (!self.is_socket()).then_some((host, self.port))
+    /// Returns the address of a [resolved](Self::resolve) host, or `None` for a Unix socket.
+    pub(super) fn tcp_address(&self) -> Option<SocketAddr> {
+        self.address.map(|address| (address, self.port).into())
     }
 }
 

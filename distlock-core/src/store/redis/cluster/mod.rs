@@ -32,7 +32,9 @@ use super::{
 use crate::{
     store::{
         Acquired, Capabilities, Completion, Diagnosis, DiagnosisFuture, Done, Enqueue, HintFuture,
-        HolderPages, NextWaiter, ServerDiagnosis, Store, StoreFuture, redis::settings::RedisSettings,
+        HolderPages, NextWaiter, ServerDiagnosis, Store, StoreFuture,
+        redis::settings::RedisSettings,
+        retry::{is_slow_lookup, wait_for_lookups},
     },
     types::{
         error::{LockError, StoreError, StoreErrorKind},
@@ -82,7 +84,30 @@ impl ClusterStore {
     /// Connects, to verify that a node is reachable, that it belongs to a cluster, and that the reachable
     /// primaries are suitable for locks.
     pub(crate) async fn probe(&self) -> Result<(), StoreError> {
-        self.servers.refresh(None).await?;
+        // Wait for the lookups of all primaries, because the first lock may be on any of them.
+        let resolved = wait_for_lookups(|| async {
+            self.servers.refresh(None).await?;
+            let probed = self.probe_primaries().await;
+            let slow =
+                probed.iter().filter_map(|probed| probed.as_ref().err()).find(|error| is_slow_lookup(error));
+            slow.cloned().map_or(Ok(probed), Err)
+        });
+        let probed = match resolved.await {
+            Err(error) if is_slow_lookup(&error) && !self.servers.primaries().is_empty() => {
+                self.probe_primaries().await
+            }
+            probed => probed?,
+        };
+        // Any unsupported primary fails the check. Otherwise one reachable primary is enough.
+        let rank = |probed: &Result<(), StoreError>| match probed {
+            Err(error) if error.kind() == StoreErrorKind::Unfit => 0,
+            Ok(()) => 1,
+            Err(_) => 2,
+        };
+        probed.into_iter().min_by_key(rank).unwrap_or(Ok(()))
+    }
+
+    async fn probe_primaries(&self) -> Vec<Result<(), StoreError>> {
         let nodes = self.servers.primaries();
         let limit =
             self.servers.settings.common.connect_timeout + self.servers.settings.common.response_timeout;
@@ -90,13 +115,7 @@ impl ClusterStore {
             let probed = timeout(limit, node.probe()).await;
             probed.unwrap_or_else(|_| Err(StoreError::timed_out().at(node.address())))
         });
-        // Any unsupported primary fails the check. Otherwise one reachable primary is enough.
-        let rank = |probed: &Result<(), StoreError>| match probed {
-            Err(error) if error.kind() == StoreErrorKind::Unfit => 0,
-            Ok(()) => 1,
-            Err(_) => 2,
-        };
-        join_all(probes).await.into_iter().min_by_key(rank).unwrap_or(Ok(()))
+        join_all(probes).await
     }
 
     /// Runs an operation on the node that owns its key.
@@ -135,6 +154,7 @@ impl Store for ClusterStore {
             shared: true,
             any_runtime: true,
             reuse_owner: true,
+            local_hand_over_needs_queue: true,
             ..Capabilities::default()
         }
     }
@@ -152,7 +172,7 @@ impl Store for ClusterStore {
     fn diagnose(&self) -> DiagnosisFuture {
         let servers = Arc::clone(&self.servers);
         Box::pin(async move {
-            let refreshed = servers.refresh(None).await;
+            let refreshed = wait_for_lookups(|| servers.refresh(None)).await;
             let nodes = servers.primaries();
             let diagnoses = join_all(nodes.iter().map(Store::diagnose)).await;
             let mut found: Vec<_> = diagnoses.into_iter().flat_map(|one| one.servers).collect();

@@ -31,6 +31,7 @@ use crate::{
     store::{
         cache::TtlCache,
         redis::settings::{RedisSettings, Role},
+        resolver,
     },
     types::error::StoreError,
     util::{sync::Mutex, sys},
@@ -189,7 +190,11 @@ impl Servers {
             Ok(())
         });
         refreshed.await.unwrap_or_else(|_| {
-            Err(StoreError::timed_out().with_advice(StoreError::IS_IT_RUNNING).before_sending())
+            let explain = |node: &Endpoint| {
+                resolver::explain_timeout(node.host_name(), self.settings.common.connect_timeout)
+            };
+            let silent = || StoreError::timed_out().with_advice(StoreError::IS_IT_RUNNING).before_sending();
+            Err(self.seeds.iter().find_map(explain).unwrap_or_else(silent))
         })
     }
 

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 use super::super::{
     connect::endpoint::{Endpoint, HostPort},
-    errors::{Denial, NOT_A_CLUSTER, classify_connect_error, error_text},
+    errors::{Denial, NOT_A_CLUSTER, error_text},
 };
 use crate::{
     store::redis::settings::RedisSettings,
@@ -62,7 +62,7 @@ async fn slots_from(server: &Endpoint, settings: &RedisSettings) -> Result<Vec<R
                           add `+cluster|slots` to the user's ACL";
             StoreError::new(StoreErrorKind::Unfit, detail)
         } else {
-            classify_connect_error(error, &options.info).before_sending()
+            options.explain(error).before_sending()
         }
     })?;
     let ranges: Vec<_> = reply.iter().filter_map(|range| parse(range, server.host_name())).collect();

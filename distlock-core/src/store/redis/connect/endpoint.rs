@@ -1,6 +1,6 @@
 //! A server's address, credentials and TLS settings.
 
-use std::net::SocketAddr;
+use std::{net::SocketAddr, time::Duration};
 
 use redis::{
     AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, RedisFuture, io::AsyncDNSResolver,
@@ -8,7 +8,10 @@ use redis::{
 
 use super::ConnectOptions;
 use crate::{
-    store::redis::settings::{Login, RedisSettings},
+    store::{
+        redis::settings::{Login, RedisSettings},
+        resolver,
+    },
     types::error::LockError,
 };
 
@@ -139,9 +142,11 @@ impl Endpoint {
         }
         let mut addr = self.info.addr().clone();
         if let (ConnectionAddr::TcpTls { host, .. }, Some(name)) = (&mut addr, &self.server_name) {
-            config = config.set_dns_resolver(FixedHostResolver(std::mem::replace(host, name.clone())));
+            host.clone_from(name);
         }
-        ConnectOptions { info: self.info.clone().set_addr(addr), config }
+        let (host, connect_timeout) = (self.host_name().to_owned(), settings.common.connect_timeout);
+        config = config.set_dns_resolver(FixedHostResolver { host: host.clone(), connect_timeout });
+        ConnectOptions { info: self.info.clone().set_addr(addr), config, host, connect_timeout }
     }
 }
 
@@ -162,11 +167,13 @@ fn bad_url(error: &redis::RedisError) -> LockError {
     ))
 }
 
-/// A DNS resolver that always resolves this host, regardless of the name that redis-rs passes.
+/// Resolves this host with the shared resolver, regardless of the name that redis-rs passes.
 ///
-/// redis-rs uses a single name both to connect and to verify the certificate. This resolver lets the two
-/// differ.
-struct FixedHostResolver(String);
+/// redis-rs uses a single name both to connect and to verify the certificate. This lets the two differ.
+struct FixedHostResolver {
+    host: String,
+    connect_timeout: Duration,
+}
 
 impl AsyncDNSResolver for FixedHostResolver {
     fn resolve<'a, 'b: 'a>(
@@ -175,8 +182,8 @@ impl AsyncDNSResolver for FixedHostResolver {
         port: u16,
     ) -> RedisFuture<'a, Box<dyn Iterator<Item = SocketAddr> + Send + 'a>> {
         Box::pin(async move {
-            let found = tokio::net::lookup_host((&*self.0, port)).await?;
-            Ok(Box::new(found) as Box<_>)
+            let found = resolver::resolve(&self.host, port, self.connect_timeout).await?;
+            Ok(Box::new(found.into_iter()) as Box<_>)
         })
     }
 }

@@ -22,8 +22,14 @@ use self::{
     endpoint::{Endpoint, HostPort},
     sentinel::{Sentinels, SwitchListener},
 };
-use super::errors::{Denial, TOO_MANY_CLIENTS, closed, error_text, hung_up, is_error_reply};
-use crate::{store::redis::settings::RedisSettings, types::error::StoreError, util::sys};
+use super::errors::{
+    Denial, TOO_MANY_CLIENTS, classify_connect_error, closed, error_text, hung_up, is_error_reply,
+};
+use crate::{
+    store::{redis::settings::RedisSettings, resolver},
+    types::error::{StoreError, StoreErrorKind},
+    util::{sync::Mutex, sys},
+};
 
 pub(super) mod endpoint;
 pub(super) mod pool;
@@ -36,9 +42,23 @@ pub(super) mod wire;
 pub(super) struct ConnectOptions {
     pub(super) info: ConnectionInfo,
     pub(super) config: AsyncConnectionConfig,
+    /// The name to look up. With TLS, `info` may have the name in the certificate instead.
+    host: String,
+    connect_timeout: Duration,
 }
 
 impl ConnectOptions {
+    /// Converts an error of [`connect`](Self::connect), and tells a slow DNS lookup from a slow server.
+    pub(super) fn explain(&self, error: RedisError) -> StoreError {
+        let slow_lookup = error.is_timeout().then(|| self.slow_lookup()).flatten();
+        slow_lookup.unwrap_or_else(|| classify_connect_error(error, &self.info))
+    }
+
+    /// Returns the error for an attempt that has just timed out, if a DNS lookup was the cause.
+    fn slow_lookup(&self) -> Option<StoreError> {
+        resolver::explain_timeout(&self.host, self.connect_timeout)
+    }
+
     /// Changes the handshake settings.
     fn with(self, change: impl FnOnce(RedisConnectionInfo) -> RedisConnectionInfo) -> Self {
         let login = change(self.info.redis_settings().clone());
@@ -189,13 +209,26 @@ pub(super) struct Route {
     endpoint: Endpoint,
     settings: Arc<RedisSettings>,
     sentinels: Option<Arc<Sentinels>>,
+    /// The host of the latest attempt to connect. With Sentinel, it changes.
+    host: Mutex<String>,
 }
 
 impl Route {
     pub(super) fn new(endpoint: Endpoint, settings: Arc<RedisSettings>) -> Self {
         let sentinels = endpoint.sentinels.as_ref();
         let sentinels = sentinels.map(|(service, all)| Sentinels::new(service, all, &settings).into());
-        Self { endpoint, settings, sentinels }
+        Self { host: Mutex::new(endpoint.host_name().to_owned()), endpoint, settings, sentinels }
+    }
+
+    /// Returns the error for a caller that has waited for a connection until the connect timeout.
+    fn timeout_error(&self) -> StoreError {
+        let (host, timeout) = (self.host.lock().clone(), self.settings.common.connect_timeout);
+        let slow_lookup =
+            resolver::explain_timeout(&host, timeout).or_else(|| self.sentinels.as_ref()?.slow_lookup());
+        slow_lookup.unwrap_or_else(|| {
+            let detail = format!("timed out connecting after {timeout:?}; {}", StoreError::IS_IT_RUNNING);
+            StoreError::new(StoreErrorKind::Unreachable, detail)
+        })
     }
 
     /// Returns the connect options for the current server. With Sentinel, also returns the reported address,
@@ -208,6 +241,7 @@ impl Route {
             return Ok((self.endpoint.connect_options(&self.settings), None));
         };
         let host_port = sentinels.primary().await.map_err(StoreError::before_sending)?;
+        self.host.lock().clone_from(&host_port.0);
         Ok((self.endpoint.for_node(&host_port).connect_options(&self.settings), Some(host_port)))
     }
 

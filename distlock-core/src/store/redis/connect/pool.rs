@@ -8,10 +8,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::{
-    super::errors::{breaks_connection, classify},
-    ConnectOptions,
-};
+use super::{super::errors::breaks_connection, ConnectOptions};
 use crate::{
     types::error::{StoreError, StoreErrorKind},
     util::sync::Mutex,
@@ -64,7 +61,9 @@ impl Pool {
         };
         let connection = match self.idle_connection(max_wait / 4).await {
             Some(connection) => connection,
-            None => self.options.connect().await.map_err(|error| classify(error).before_sending())?,
+            None => {
+                self.options.connect().await.map_err(|error| self.options.explain(error).before_sending())?
+            }
         };
         let reply = commands(connection.clone()).await;
         if reply.as_ref().is_err_and(breaks_connection) {

@@ -104,6 +104,11 @@ impl Sentinels {
         most.cloned().ok_or_else(|| self.no_primary_error(&failed))
     }
 
+    /// Returns the error for an attempt that has just timed out, if the DNS lookup of a sentinel was slow.
+    pub(super) fn slow_lookup(&self) -> Option<StoreError> {
+        self.all.iter().find_map(|sentinel| sentinel.options.slow_lookup())
+    }
+
     fn no_primary_error(&self, failed: &[StoreError]) -> StoreError {
         let all_are = |kind: &StoreErrorKind| {
             failed.len() == self.all.len() && failed.iter().all(|error| error.kind() == *kind)
@@ -114,7 +119,9 @@ impl Sentinels {
         if silent > 0 {
             reasons.push(format!("{silent} did not respond within {:?}", self.max_wait));
         }
-        if failed.iter().all(|error| error.kind() == StoreErrorKind::TimedOut) {
+        if let Some(slow_lookup) = self.slow_lookup() {
+            reasons.push(slow_lookup.to_string());
+        } else if failed.iter().all(|error| error.kind() == StoreErrorKind::TimedOut) {
             reasons.push(StoreError::IS_IT_RUNNING.to_owned());
         }
         let detail =

@@ -8,7 +8,7 @@ use crate::store::{
     factory::StoreFactory,
     overrides::{Accepts, Overrides},
     redis::settings::RedisSettings,
-    url::{needs_feature, stray},
+    url::{host, needs_feature, stray},
 };
 
 mod open;
@@ -60,6 +60,8 @@ impl Scheme {
     fn accepts(self) -> Accepts {
         Accepts {
             login: true,
+            #[cfg(feature = "postgres")]
+            password_callback: false,
             replication: self.kind.has_one_server(),
             restart_delay: self.kind == Kind::Quorum,
             tls: self.has_tls,
@@ -120,7 +122,8 @@ fn split_login(rest: &str) -> (&str, &str) {
     rest.split_at(authority.rfind('@').map_or(0, |at| at + 1))
 }
 
-/// Checks the part after `://` for an unbracketed IPv6 address, and for a `/` or `?` inside the credentials.
+/// Checks the part after `://` for the fields of a connection string, an unbracketed IPv6 address, and a `/` or `?`
+/// inside the credentials.
 fn check_hosts(rest: &str) -> Result<(), String> {
     let (hosts, more) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
     if more.contains('@') {
@@ -129,6 +132,7 @@ fn check_hosts(rest: &str) -> Result<(), String> {
             .to_owned());
     }
     let hosts = hosts.rsplit('@').next().unwrap_or_default();
+    host::check(hosts)?;
     let has_colons = |host: &str| host.rsplit(']').next().unwrap_or_default().matches(':').count() > 1;
     if hosts.split(',').any(has_colons) {
         return Err("a host in the URL contains more than one `:`; put an IPv6 address in brackets, as in \

@@ -14,6 +14,7 @@ use crate::{
             Endpoint,
             settings::{Login, RedisSettings, Role, Tls},
         },
+        retry::wait_for_lookups,
         url::needs_feature,
     },
     types::error::{LockError, StoreError, StoreErrorKind},
@@ -34,7 +35,7 @@ where
 
 /// Boxes a single-server store, together with its probe.
 pub(crate) fn single_server(store: RedisStore) -> Opened {
-    with_probe(store, |store| async move { store.probe().await })
+    with_probe(store, |store| async move { wait_for_lookups(|| store.probe()).await })
 }
 
 /// Builds the endpoint for `scheme://location`, with the given credentials and TLS settings.
@@ -129,7 +130,7 @@ impl RedisUrl {
         let named = nodes.iter().map(|node| (node.address().to_owned(), Box::new(Arc::clone(node)) as _));
         let store = QuorumStore::new(named)?;
         Ok(with_probe(store, |store| async move {
-            let response = store.ping().await;
+            let response = wait_for_lookups(|| store.ping()).await;
             check_nodes(&nodes).await?;
             response
         }))
