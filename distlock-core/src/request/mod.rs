@@ -62,13 +62,13 @@ impl LockManager {
         }
     }
 
-    /// Creates a request that locks up to 64 keys together. The call acquires either all of the keys or none.
+    /// Creates a request that locks up to 1,000 keys together. The call acquires either all of the keys or none.
     ///
     /// The keys are sorted and deduplicated first, so calls that list the same keys in different orders
     /// cannot deadlock. Nested locks can still deadlock, so lock all keys in one call where you can.
     ///
-    /// If every key is free, acquiring them takes one round trip. If any key is lost, the whole lock is lost.
-    /// The durations apply as follows:
+    /// If every key is free, acquiring them takes one round trip for each 64 keys. If any key is lost, the whole
+    /// lock is lost. An overloaded store may refuse a large set with a transient error. The durations apply as follows:
     ///
     /// - [`wait`](LockRequest::wait) limits the total wait for all keys.
     /// - [`max_hold`](LockRequest::max_hold) starts when the last key is granted.
@@ -77,11 +77,10 @@ impl LockManager {
     /// While a call waits for a key, it holds the keys that sort before that key, so other callers find those
     /// keys busy.
     ///
-    /// A call without `wait` that finds one key busy may hold the other keys for a round trip before it
-    /// releases them.
+    /// A call without `wait` that finds one key busy briefly holds the other keys that it has requested.
     ///
     /// # Errors
-    /// Acquiring the lock fails with [`LockError::Config`] if there are no keys or more than 64, or if the
+    /// Acquiring the lock fails with [`LockError::Config`] if there are no keys or more than 1,000, or if the
     /// request uses [`fair(false)`](LockRequest::fair), [`permits`](LockRequest::permits) or
     /// [`once`](LockRequest::once).
     ///
@@ -442,8 +441,13 @@ impl LockRequest {
     /// `true`.
     ///
     /// `false` trades fairness for speed on a contended key. A release can then pass the lease directly to a
-    /// waiter in the same tokio runtime, without a round trip to the store. To prevent starvation, this
-    /// happens at most 16 times in a row. Waiters within one runtime are still served in order.
+    /// waiter in the same tokio runtime, without a round trip to the store. This happens at most 16 times in a
+    /// row, and then the next waiter in the store's queue gets its turn. Waiters within one runtime are still
+    /// served in order.
+    ///
+    /// That limit does not protect a process that polls Redis, because it has no position in the queue. So a
+    /// manager whose Redis connection cannot queue never passes a lease on. With Redlock, or if only some
+    /// processes poll, `false` makes the other processes' calls more likely to time out.
     ///
     /// A waiter can only take over a lease if it uses automatic renewal, is not [`fenced`](Self::fenced), and
     /// has the same TTL as the lease. Both calls, or neither, must use [`at_least`](Self::at_least). On
