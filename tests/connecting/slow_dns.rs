@@ -241,10 +241,29 @@ async fn a_timeout_names_the_lookup_that_never_returns() {
         );
         assert!(!message.contains("is the server running?"), "{message}");
     }
-    assert!(dns.lookups("locks.test") <= 3, "the attempts share a lookup, which is only repeated every 10 s");
+    assert!(
+        dns.lookups("locks.test") <= 5,
+        "the attempts share their lookups, which are repeated every 10 s"
+    );
 
     dns.respond("127.0.0.1", Duration::ZERO);
     lazy(&urls[0]).lock("k").wait(LONG).run(async {}).await.unwrap();
+}
+
+#[tokio::test]
+async fn one_stuck_lookup_does_not_hold_up_the_next_attempt() {
+    let Some(dns) = in_child().await else { return };
+    let server = RedisServer::start();
+    let locks = LockManager::builder().url(format!("redis://locks.test:{}", server.port())).build().unwrap();
+    dns.respond("127.0.0.1", NEVER);
+    locks.lock("k").run(async {}).await.unwrap_err();
+    dns.respond("127.0.0.1", Duration::ZERO);
+    // Each of these calls times out after a second, unless a second lookup has started.
+    let mut failures = 0;
+    while locks.lock("k").run(async {}).await.is_err() {
+        failures += 1;
+        assert!(failures < 5, "{} lookups", dns.lookups("locks.test"));
+    }
 }
 
 #[tokio::test]

@@ -12,6 +12,7 @@ use std::{
 };
 
 use distlock_core::{Holder, HolderId, HolderKind, LockGuard, LockManager};
+use futures_util::{StreamExt, stream};
 use tokio::time::{sleep, timeout};
 
 use crate::{
@@ -100,8 +101,10 @@ pub(super) async fn holder_ids(manager: &LockManager, guard: &LockGuard, options
     if options.shared {
         // The readers of a key have one ID together, which only the store knows.
         let lookup = async {
-            for key in options.keys() {
-                ids.extend(holders_of(manager, key, options).await.iter().filter_map(Holder::id));
+            let mut lookups =
+                stream::iter(options.keys()).map(|key| holders_of(manager, key, options)).buffered(64);
+            while let Some(holders) = lookups.next().await {
+                ids.extend(holders.iter().filter_map(Holder::id));
             }
         };
         let _ = timeout(LOOKUP_TIMEOUT, lookup).await;

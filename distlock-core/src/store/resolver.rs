@@ -27,7 +27,7 @@ use crate::{
 /// primary which a sentinel reports.
 const REUSE_FOR: Duration = Duration::from_secs(30);
 
-/// A lookup may never return, so another one can start after this time, up to [`MAX_LOOKUPS`] for one name.
+/// A lookup may never return, so a third and later one can start after this time, up to [`MAX_LOOKUPS`] for one name.
 const STUCK_AFTER: Duration = Duration::from_secs(10);
 const MAX_LOOKUPS: usize = 8;
 
@@ -99,14 +99,26 @@ pub(super) fn explain_timeout(host: &str, connect_timeout: Duration) -> Option<S
     let has_delayed = |latest: &Resolved| {
         latest.was_awaited && latest.is_slow(connect_timeout) && latest.is_newer_than(connect_timeout)
     };
-    let is_slow = |name: &Name| name.is_awaited || name.latest.as_ref().is_some_and(has_delayed);
-    with_names(|names| names.get(host).is_some_and(is_slow)).then(|| timed_out(host, connect_timeout))
+    with_names(|names| {
+        let name = names.get(host)?;
+        if name.is_awaited {
+            return Some(timed_out(host, connect_timeout));
+        }
+        // The lookup has finished, so the server may be unreachable too.
+        let took = name.latest.as_ref().filter(|latest| has_delayed(latest))?.took.as_millis();
+        let detail = format!(
+            "timed out connecting after {connect_timeout:?}, and {SLOW_LOOKUP} `{host}` took {took}ms; if the server is \
+             running, check the name servers, or raise `connect_timeout`"
+        );
+        Some(StoreError::new(StoreErrorKind::Unreachable, detail))
+    })
 }
 
 /// Returns the error for an attempt whose time was used up by the lookup of `host`.
 pub(super) fn timed_out(host: &str, connect_timeout: Duration) -> StoreError {
     let detail = format!(
-        "{SLOW_LOOKUP} `{host}` after {connect_timeout:?}; check the name servers, or raise `connect_timeout`"
+        "timed out waiting for {SLOW_LOOKUP} `{host}` after {connect_timeout:?}; check the name servers, or raise \
+         `connect_timeout`"
     );
     StoreError::new(StoreErrorKind::Unreachable, detail)
 }
@@ -143,7 +155,9 @@ fn subscribe(
         latest: None,
         outcomes: watch::channel(Ok(Vec::new())).0,
     });
-    if name.running.len() < MAX_LOOKUPS && name.running.last().is_none_or(|at| at.elapsed() >= STUCK_AFTER) {
+    // One lost packet delays a single lookup by 5 s. A short lease cannot wait for that, so the second lookup starts early.
+    let stuck_after = if name.running.len() == 1 { connect_timeout.min(STUCK_AFTER) } else { STUCK_AFTER };
+    if name.running.len() < MAX_LOOKUPS && name.running.last().is_none_or(|at| at.elapsed() >= stuck_after) {
         let (host, started) = (host.to_owned(), Instant::now());
         match thread::Builder::new().name("distlock-dns".to_owned()).spawn(move || look_up(&host, started)) {
             Ok(_) => name.running.push(started),

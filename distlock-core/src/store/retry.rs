@@ -27,8 +27,8 @@ const MAX_RESENDS: u8 = 2;
 const MAX_LOOKUP_WAIT: Duration = Duration::from_secs(15);
 const LOOKUP_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// How the message of a slow DNS lookup starts.
-pub(super) const SLOW_LOOKUP: &str = "timed out waiting for the DNS lookup of";
+/// The words in each message about a slow DNS lookup.
+pub(super) const SLOW_LOOKUP: &str = "the DNS lookup of";
 
 /// An in-flight command that is resent if its connection breaks.
 pub(crate) struct Resending<T> {

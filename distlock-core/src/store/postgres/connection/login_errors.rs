@@ -79,7 +79,10 @@ pub(super) fn of_callback_login(error: &Error, login: &PostgresLogin) -> StoreEr
     let Some(db) = error.as_db_error() else { return classified };
     // The server quotes the user name, and a proxy may quote a token that it cannot parse.
     let mut detail = classified.to_string();
-    if !login.password.is_empty() {
+    if *db.code() == SqlState::INVALID_PASSWORD {
+        // Hiding a password that equals the user name would reveal it.
+        "password authentication failed (SQLSTATE 28P01)".clone_into(&mut detail);
+    } else if !login.password.is_empty() {
         detail = detail.replace(&login.password, "(hidden)");
     }
     if let Some(username) = &login.username {
