@@ -2,10 +2,14 @@
 //! and who may create its completion record.
 #![cfg_attr(not(feature = "postgres"), expect(dead_code, reason = "only PostgreSQL has tickets"))]
 
-use std::sync::{Arc, Weak, atomic::AtomicBool};
+use std::any::Any;
+use std::sync::{Arc, Weak};
 
 use super::{Lease, commits::Commits};
-use crate::{store::grant::Grant, util::sync::Mutex};
+use crate::{
+    store::grant::Grant,
+    util::sync::{AtomicBool, Mutex},
+};
 
 pub(crate) struct TicketState {
     pub(crate) grant: Arc<Grant>,
@@ -16,10 +20,33 @@ pub(crate) struct TicketState {
     pub(crate) has_guard_variable: AtomicBool,
     /// The locks of this manager that the guard was acquired under, and the other attributes of its function. Like the
     /// next list, this one is kept on the guard's last lease, and has the last lease of each lock.
-    neighbours: Mutex<Vec<(Weak<Lease>, Relation)>>,
+    neighbours: Mutex<Vec<(WeakLease, Relation)>>,
     /// The locks that have enclosed a `run` of the guard. That alone does not make a commit check them.
-    around_runs: Mutex<Vec<Weak<Lease>>>,
+    around_runs: Mutex<Vec<WeakLease>>,
     recorder: Mutex<Recorder>,
+}
+
+/// A weak reference to another lease. Its type is erased, because rustc would otherwise walk through `Lease` a second time
+/// to prove that a locked future is `Send`, at the expense of the user's recursion limit.
+#[derive(Clone)]
+struct WeakLease(Weak<dyn Any + Send + Sync>);
+
+impl WeakLease {
+    fn new(lease: &Arc<Lease>) -> Self {
+        Self(Arc::<Lease>::downgrade(lease))
+    }
+
+    fn upgrade(&self) -> Option<Arc<Lease>> {
+        self.0.upgrade()?.downcast().ok()
+    }
+
+    fn is(&self, lease: &Arc<Lease>) -> bool {
+        std::ptr::addr_eq(self.0.as_ptr(), Arc::as_ptr(lease))
+    }
+
+    fn exists(&self) -> bool {
+        self.0.strong_count() > 0
+    }
 }
 
 /// What a transaction needs to build the payload of a completion record.
@@ -85,8 +112,8 @@ impl TicketState {
 
     pub(crate) fn add_neighbour(&self, lease: &Arc<Lease>, relation: Relation) {
         let mut neighbours = self.neighbours.lock();
-        neighbours.retain(|(other, _)| other.strong_count() > 0 && other.as_ptr() != Arc::as_ptr(lease));
-        neighbours.push((Arc::downgrade(lease), relation));
+        neighbours.retain(|(other, _)| other.exists() && !other.is(lease));
+        neighbours.push((WeakLease::new(lease), relation));
     }
 
     /// Returns the neighbours whose locked futures are still running.
@@ -98,12 +125,12 @@ impl TicketState {
 
     pub(crate) fn on_run_inside(&self, lease: &Arc<Lease>) {
         let mut around_runs = self.around_runs.lock();
-        around_runs.retain(|other| other.strong_count() > 0 && other.as_ptr() != Arc::as_ptr(lease));
-        around_runs.push(Arc::downgrade(lease));
+        around_runs.retain(|other| other.exists() && !other.is(lease));
+        around_runs.push(WeakLease::new(lease));
     }
 
     pub(crate) fn has_run_inside(&self, lease: &Arc<Lease>) -> bool {
-        self.around_runs.lock().iter().any(|other| other.as_ptr() == Arc::as_ptr(lease))
+        self.around_runs.lock().iter().any(|other| other.is(lease))
     }
 
     pub(crate) fn recorder(&self) -> Recorder {
