@@ -79,6 +79,15 @@ pub struct Sums {
 /// Runs the schedules, and prints what a schedule has shown that broke a promise. The first such one is the
 /// last, unless the choice says otherwise.
 pub fn run_all(choice: &Choice, run: impl Fn(u64, bool) -> Report + Sync) -> Sums {
+    run_some(choice, |_| true, run)
+}
+
+/// Like [`run_all`], but skips the seeds that are not wanted.
+pub fn run_some(
+    choice: &Choice,
+    is_wanted: impl Fn(u64) -> bool + Sync,
+    run: impl Fn(u64, bool) -> Report + Sync,
+) -> Sums {
     let began = Instant::now();
     let (next, is_over, sums) = (AtomicU64::new(0), AtomicBool::new(false), Mutex::new(Sums::default()));
     let work = || {
@@ -89,6 +98,9 @@ pub fn run_all(choice: &Choice, run: impl Fn(u64, bool) -> Report + Sync) -> Sum
             }
             let first = usize::try_from(number).ok().and_then(|number| choice.first.get(number));
             let seed = first.copied().unwrap_or(choice.from + number);
+            if !is_wanted(seed) {
+                continue;
+            }
             let report = run(seed, choice.trace);
             if !report.violations.is_empty() && !choice.keep_going {
                 is_over.store(true, Ordering::Relaxed);

@@ -1,13 +1,15 @@
 //! The judge finds what it looks for, and accepts what is correct.
 
+use std::time::Duration;
+
 use faults::{
     judge::{
         Forgotten, Held, Term, judge, judge_readers, judge_terms,
         once::{self, Run, Skip},
     },
     simulate::{
-        history::{History, lock_name},
-        plan::Plan,
+        history::{EXEMPTIONS, Exemption, History, lock_name},
+        plan::{Asks, Call, Plan, Wait},
         server::data::Data,
     },
 };
@@ -159,4 +161,181 @@ fn a_skip_needs_a_successful_run_and_a_replay_the_latest_result() {
     assert_eq!(found(&[run(0)], Skip { key: 1, ..replay(0, 30) }), 1);
     assert_eq!(found(&[run(0), run(200)], replay(0, 230)), 1, "a newer result was stored");
     assert_eq!(found(&[run(0), run(200)], replay(0, 215)), 0, "the call started before that was known");
+}
+
+/// A call for key 0 in a schedule without faults. All times are in ms.
+#[derive(Clone)]
+struct Visit {
+    call: Call,
+    process: u32,
+    started: u64,
+    granted: Option<u64>,
+    returned: u64,
+    is_busy: bool,
+}
+
+impl Visit {
+    fn served(started: u64, granted: u64, returned: u64) -> Self {
+        let call = Call {
+            key: 0,
+            wait: Wait::Forever,
+            at_least: 0,
+            once: None,
+            ..Plan::draw(0).tasks[0].2[0].clone()
+        };
+        Self { call, process: 1, started, granted: Some(granted), returned, is_busy: false }
+    }
+
+    fn cancelled(started: u64, returned: u64) -> Self {
+        Self { granted: None, ..Self::served(started, 0, returned) }
+    }
+
+    fn busy(at: u64) -> Self {
+        Self { is_busy: true, ..Self::cancelled(at, at + 2) }.with(|call| call.wait = Wait::None)
+    }
+
+    fn reader(self) -> Self {
+        self.with(|call| call.shared = true)
+    }
+
+    fn with(mut self, change: impl FnOnce(&mut Call)) -> Self {
+        change(&mut self.call);
+        self
+    }
+}
+
+/// A schedule without faults, in which a round trip takes 4 ms.
+fn quiet_plan(permits: usize) -> Plan {
+    Plan { faults: Vec::new(), stops: Vec::new(), latency: 1000, permits, ..Plan::draw(0) }
+}
+
+/// Returns how many of the visits waited or got `Busy` without a reason.
+fn unexplained(permits: usize, visits: &[&Visit]) -> usize {
+    let mut history = History::new(&quiet_plan(permits), false);
+    for visit in visits {
+        let id = history.call_started(visit.process, None, &visit.call);
+        if visit.granted.is_some() {
+            history.granted(id, 0, None, 0, None);
+        }
+        if visit.is_busy {
+            history.busy(id);
+        }
+        history.returned(id, "");
+        let record = &mut history.calls[id];
+        record.started.at = visit.started * 1000;
+        if let (Some(granted), Some(at)) = (&mut record.granted, visit.granted) {
+            granted.when.at = at * 1000;
+        }
+        for end in record.ended.iter_mut().chain(&mut record.returned) {
+            end.at = visit.returned * 1000;
+        }
+    }
+    history.judge_waiting().len()
+}
+
+#[test]
+fn a_waiter_that_sleeps_past_its_turn_is_found() {
+    let holder = Visit::served(0, 0, 500);
+    let (prompt, late) = (Visit::served(100, 510, 2000), Visit::served(100, 600, 2000));
+    assert_eq!(unexplained(1, &[&holder, &prompt]), 0);
+    assert_eq!(unexplained(1, &[&holder, &late]), 1);
+    assert_eq!(unexplained(1, &[&holder, &Visit::cancelled(100, 600)]), 1, "it was never served");
+    assert_eq!(
+        unexplained(1, &[&holder, &late, &Visit::served(200, 2000, 2000)]),
+        2,
+        "both were kept waiting"
+    );
+    assert_eq!(unexplained(1, &[&holder.clone().with(|call| call.at_least = 590), &late]), 0);
+    assert_eq!(unexplained(1, &[&holder.clone().with(|call| call.key = 1), &prompt]), 1);
+
+    assert_eq!(unexplained(2, &[&holder, &prompt]), 1, "a permit was free");
+    assert_eq!(unexplained(2, &[&holder, &Visit::served(0, 0, 900), &prompt]), 0);
+    assert_eq!(unexplained(1, &[&holder.reader(), &prompt.reader()]), 1, "readers share the key");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_that_starts_long_after_its_hand_over_is_found() {
+    for (delay_ms, violations) in [(10, 0), (100, 1)] {
+        let (mut history, mut data) = (History::new(&quiet_plan(1), false), Data::default());
+        let id = history.call_started(1, None, &Visit::served(0, 0, 0).call);
+        data.set(lock_name(0).as_bytes(), b"owner".to_vec(), Some(30_000));
+        data.version += 1;
+        history.server_changed(&data);
+        tokio::time::advance(Duration::from_millis(delay_ms)).await;
+        history.granted(id, 0, None, 0, Some((b"owner".to_vec(), 30_000_000)));
+        assert_eq!(history.violations.len(), violations, "{:?}", history.violations);
+    }
+}
+
+#[test]
+fn a_reader_may_wait_behind_a_writer_for_as_long_as_documented() {
+    let (holder, writer) = (Visit::served(0, 0, 9000).reader(), Visit::cancelled(100, 500));
+    let reader = |granted| Visit::served(200, granted, 9000).reader();
+    assert_eq!(unexplained(1, &[&holder, &writer, &reader(1700)]), 0);
+    assert_eq!(unexplained(1, &[&holder, &writer, &reader(1800)]), 1);
+    assert_eq!(
+        unexplained(1, &[&holder, &Visit::cancelled(300, 500), &reader(500)]),
+        1,
+        "the reader was first"
+    );
+
+    let heir = Visit::cancelled(400, 8000);
+    assert_eq!(unexplained(1, &[&holder, &writer, &heir, &reader(4100)]), 0);
+    assert_eq!(unexplained(1, &[&holder, &writer, &heir, &reader(4200)]), 1);
+    assert_eq!(unexplained(1, &[&holder, &writer, &Visit { process: 2, ..heir }, &reader(4100)]), 1);
+}
+
+#[test]
+fn a_call_for_all_keys_excuses_a_wait_only_while_its_later_key_is_held() {
+    let holder = |returned| Visit::served(0, 0, returned).with(|call| call.key = 1);
+    let all_keys = Visit::served(100, 500, 600).with(|call| call.asks = Asks::AllKeys);
+    let waiter = Visit::served(200, 600, 700);
+    assert_eq!(unexplained(1, &[&holder(500), &all_keys, &waiter]), 0);
+    assert_eq!(unexplained(1, &[&holder(300), &all_keys, &waiter]), 2);
+}
+
+#[test]
+fn a_busy_without_a_reason_is_found() {
+    let holder = Visit::served(100, 100, 500);
+    let found = [50, 300, 510, 600].map(|at| unexplained(1, &[&holder, &Visit::busy(at)]));
+    assert_eq!(found, [1, 0, 0, 1], "before the hold, during it, during the release, and after it");
+    assert_eq!(unexplained(1, &[&holder.clone().with(|call| call.at_least = 600), &Visit::busy(600)]), 0);
+    assert_eq!(unexplained(1, &[&Visit::busy(300), &Visit::busy(300)]), 2, "they do not excuse each other");
+    assert_eq!(unexplained(1, &[&Visit::cancelled(290, 295), &Visit::busy(300)]), 0);
+
+    let timed_out = |wait| Visit { returned: 400, ..Visit::busy(300) }.with(|call| call.wait = wait);
+    let waits = [Wait::For(100), Wait::For(101), Wait::Forever];
+    assert_eq!(waits.map(|wait| unexplained(1, &[&holder, &timed_out(wait)])), [0, 1, 1]);
+}
+
+#[test]
+fn a_busy_semaphore_needs_a_reason_for_every_permit_and_a_busy_reader_needs_a_writer() {
+    let (holder, busy) = (Visit::served(0, 0, 500), Visit::busy(300));
+    assert_eq!(unexplained(2, &[&holder, &busy]), 1);
+    assert_eq!(unexplained(2, &[&holder, &holder, &busy]), 0);
+    assert_eq!(unexplained(2, &[&holder, &Visit::served(295, 330, 400), &busy]), 0, "promised to a waiter");
+    assert_eq!(unexplained(2, &[&holder, &Visit::served(301, 336, 400), &busy]), 1, "that waiter came later");
+
+    let (holder, busy) = (holder.reader(), busy.reader());
+    assert_eq!(unexplained(1, &[&holder, &busy]), 1);
+    assert_eq!(unexplained(1, &[&holder, &Visit::served(100, 500, 600), &busy]), 0);
+}
+
+#[test]
+fn a_large_semaphore_may_overlook_only_an_expired_permit() {
+    // This seed leaves permits 0 and 64 to the calls.
+    let (other, waiter) = (Visit::served(0, 0, 9000), Visit::served(100, 600, 700));
+    let expired = Visit::served(0, 0, 10).with(|call| call.at_least = 500);
+    assert_eq!(unexplained(65, &[&other, &expired, &waiter]), 0);
+    assert_eq!(unexplained(65, &[&other, &Visit::served(0, 0, 500), &waiter]), 1);
+    assert_eq!(unexplained(2, &[&other, &expired, &waiter]), 1);
+}
+
+#[test]
+fn every_exemption_quotes_the_manual() {
+    for Exemption { page, sentence, .. } in EXEMPTIONS {
+        let text = std::fs::read_to_string(mutations::root().join("docs").join(page)).unwrap();
+        let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
+        assert!(text.contains(sentence), "docs/{page} no longer says: {sentence}");
+    }
 }

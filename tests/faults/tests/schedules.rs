@@ -61,6 +61,12 @@ fn a_lease_that_was_passed_on_is_left_alone_by_its_former_holder() {
     assert!((0..50).map(passed_on).sum::<u64>() >= 100);
 }
 
+/// Only one seed in ten has no faults, so the fresh seeds may have none.
+#[test]
+fn without_faults_every_wait_and_every_busy_has_a_reason() {
+    keep_promises((0..).filter(|seed| Plan::draw(*seed).is_quiet()).take(5));
+}
+
 #[test]
 fn schedules_that_once_broke_a_promise_keep_it() {
     keep_promises(ONCE_BROKEN);

@@ -14,12 +14,16 @@ pub(super) struct Bound {
     most: u64,
 }
 
+/// Less than the shortest time after which a waiter repeats its request without a notification, in ms.
+/// [`History::judge_waiting`] has a tighter bound for each call.
+const BELOW_HEARTBEAT: u64 = 900;
+
 /// The bounds that hold in a schedule, by its faults.
 pub(super) fn of(history: &History) -> impl Iterator<Item = Bound> {
     let (plan, longest) = (&history.plan, history.longest());
     let bound = |what, longest, most| Some(Bound { what, longest, most });
     let free = if plan.is_quiet() {
-        bound("free while a live call waited, without faults", longest.free, 1500)
+        bound("free while a live call waited, without faults", longest.free, BELOW_HEARTBEAT)
     } else {
         // Waiters that are gone may have to be passed over.
         bound("free while a live call waited, after the faults", longest.free, 5000)
@@ -34,9 +38,7 @@ pub(super) fn of(history: &History) -> impl Iterator<Item = Bound> {
     let unused = if plan.leaves_leases() {
         None
     } else if plan.is_quiet() {
-        // Less than what a waiter costs that does not claim its lease, and more than the 1.2 s after which a
-        // waiter asks by itself.
-        bound("not used while a live call waited, without faults", longest.unused, 1600)
+        bound("not used while a live call waited, without faults", longest.unused, BELOW_HEARTBEAT)
     } else {
         // What two such waiters cost: the second one may be handed the key just before it has been silent for
         // long enough to be passed over.

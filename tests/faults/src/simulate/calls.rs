@@ -297,10 +297,11 @@ impl Noted {
     /// Notes an error. Gives back its text.
     fn failed(&self, error: &LockError) -> String {
         self.each(|history, id| match error {
-            LockError::Busy { key, holder: Some(holder), .. }
-                if *key == key_name(history.calls[id].plan.key) =>
-            {
-                history.refused(id, holder.label.as_deref().unwrap_or_default());
+            LockError::Busy { key, holder, .. } if *key == key_name(history.calls[id].plan.key) => {
+                history.busy(id);
+                if let Some(holder) = holder {
+                    history.refused(id, holder.label.as_deref().unwrap_or_default());
+                }
             }
             LockError::AlreadyDone { .. } => history.already_done(id),
             LockError::Lost { reason, .. } => history.lost_lease(id, *reason == LostReason::Shutdown),

@@ -144,7 +144,7 @@ pub fn play(plan: &Plan, in_words: bool) -> History {
     bounds::judge(history);
     let (readers, writers) = (history.held_by_readers(), history.held());
     let overlaps = [judge::judge(&writers, &[]), judge::judge_readers(&readers, &writers, &[])].concat();
-    for found in overlaps.into_iter().chain(history.judge_once()) {
+    for found in overlaps.into_iter().chain(history.judge_once()).chain(history.judge_waiting()) {
         history.violated(found);
     }
     for name in unknown {

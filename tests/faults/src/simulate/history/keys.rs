@@ -19,7 +19,7 @@ pub(super) struct KeyWatch {
     /// The owners of its readers.
     pub(super) readers: BTreeSet<Vec<u8>>,
     /// Since when it has that value.
-    since: u64,
+    pub(super) since: u64,
     /// The waiters in its queue, each with its first time of arrival.
     arrivals: BTreeMap<Vec<u8>, f64>,
     /// The latest time at which a process held it that was gone or had stood still.
@@ -212,7 +212,7 @@ impl History {
     }
 
     /// Until when a call that has ended keeps its key; `None` if it has not ended.
-    fn kept_until(&self, call: &CallRecord) -> Option<u64> {
+    pub(super) fn kept_until(&self, call: &CallRecord) -> Option<u64> {
         let granted = call.granted.as_ref()?.when.at;
         let ended = match (call.ended, self.gone.get(&call.process)) {
             (Some(ended), _) => ended.at,

@@ -23,8 +23,10 @@ mod keys;
 mod once;
 mod passed_on;
 mod readers;
+mod waiting;
 
 use keys::KeyWatch;
+pub use waiting::{EXEMPTIONS, Exemption};
 
 /// The owner of the permits that a schedule [blocks](Plan::blocked_locks).
 pub const BLOCKER: &[u8] = b"018f3a52-0000-8000-8000-00000000000a blocker";
@@ -69,6 +71,8 @@ pub struct CallRecord {
     done: Option<Stamp>,
     /// How many writings its body has read, if the resource accepted its token.
     read: Option<usize>,
+    /// It failed with `LockError::Busy` for this key.
+    is_busy: bool,
     pub returned: Option<Stamp>,
 }
 
@@ -88,6 +92,7 @@ impl CallRecord {
             succeeded: None,
             done: None,
             read: None,
+            is_busy: false,
             returned: None,
         }
     }
@@ -295,6 +300,7 @@ impl History {
         }
         let when = self.stamp();
         let value = on_server.as_ref().map(|(value, _)| value.clone()).unwrap_or_default();
+        self.check_prompt_start(id, &value);
         self.calls[id].granted = Some(Granted { when, token, value });
         self.calls[id].valid_until = valid_until;
         if remaining > 0 {
@@ -363,6 +369,11 @@ impl History {
         {
             self.violated(format!("call {id} does again what call {other} has done"));
         }
+    }
+
+    /// Records that the call failed with `LockError::Busy` for this record's key.
+    pub fn busy(&mut self, id: CallId) {
+        self.calls[id].is_busy = true;
     }
 
     /// Notes that the call was refused because a holder with this label has the key.

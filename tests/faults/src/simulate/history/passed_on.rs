@@ -38,7 +38,7 @@ impl History {
         }
     }
 
-    fn holders_of(&self, owner: &[u8]) -> impl Iterator<Item = &CallRecord> {
+    pub(super) fn holders_of(&self, owner: &[u8]) -> impl Iterator<Item = &CallRecord> {
         self.calls
             .iter()
             .filter(move |call| call.granted.as_ref().is_some_and(|granted| granted.value == owner))
