@@ -351,6 +351,12 @@ long_schedules() {
     cargo run --release -p faults -- simulate --seeds 2000 --shared
     cargo run --release -p faults -- simulate --seeds 2000 --unfair
 }
+# A debug build, because it checks for integer overflows.
+long_threads() {
+    cargo test "${packages[@]}" --test faults --no-run
+    "${CARGO_TARGET_DIR:-target}/debug/faults" threads memory --seeds 100000
+    "${CARGO_TARGET_DIR:-target}/debug/faults" threads redis --seeds 10000
+}
 long_quorum() { cargo run --release -p faults -- quorum --seeds 1000; }
 long_model() { cargo run --release -p protocol-model; }
 long_command() { cargo test "${packages[@]}" --test command nemesis -- --ignored; }

@@ -141,7 +141,10 @@ pub mod __private {
 #[cfg(feature = "simulation")]
 #[doc(hidden)]
 pub mod simulation {
-    pub use crate::util::sys::simulation::{Connecting, InLane, Stream, World, live_in, records};
+    pub use crate::util::{
+        sync::threads::{Threads, set_threads},
+        sys::simulation::{Connecting, InLane, Stream, World, live_in, records},
+    };
 }
 
 #[cfg(doctest)]

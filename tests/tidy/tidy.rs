@@ -1,6 +1,7 @@
 //! What only this project can know about its sources and pages. Compilers, lints and other public tools check
 //! the rest.
 
+mod hooks;
 mod imports;
 mod layers;
 mod links;

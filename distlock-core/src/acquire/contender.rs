@@ -5,7 +5,7 @@
 
 use std::{
     mem,
-    sync::{Arc, MutexGuard, OnceLock},
+    sync::{Arc, OnceLock},
 };
 
 use futures_util::future::{Either, FutureExt};
@@ -21,6 +21,7 @@ use crate::{
     store::{Enqueue, Hint, NextWaiter},
     telemetry::{self, Gauge, GaugeGuard, events},
     types::{clock::Moment, error::StoreError, options::Options},
+    util::sync::MutexGuard,
 };
 
 impl Call<'_> {

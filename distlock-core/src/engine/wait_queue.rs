@@ -23,10 +23,7 @@
 
 use std::{
     collections::hash_map::Entry,
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -49,7 +46,7 @@ use crate::{
     },
     util::{
         backoff::Backoff,
-        sync::Mutex,
+        sync::{AtomicUsize, Mutex},
         sys::{self, Counted, HashMap},
     },
 };
@@ -90,10 +87,9 @@ fn queue_key(key: &Key) -> QueueKey {
 }
 
 /// The local wait queue for one key.
-#[derive(Default)]
 pub(crate) struct WaitQueue {
-    /// The number of waiters minus one. Changed only under the map's lock.
-    others: AtomicUsize,
+    /// The number of waiters. Changed only under the map's lock.
+    waiters: AtomicUsize,
     pub(crate) turns: Turns,
     /// Notified when this runtime has released the key.
     pub(crate) released: Notify,
@@ -108,6 +104,22 @@ pub(crate) struct WaitQueue {
     pub(crate) completion: AsyncMutex<Option<Box<(Done, Instant)>>>,
     pub(crate) state: Mutex<QueueState>,
     _counted: Counted<{ sys::WAIT_QUEUES }>,
+}
+
+impl Default for WaitQueue {
+    /// Creates a queue whose only waiter is the key's first call.
+    fn default() -> Self {
+        Self {
+            waiters: AtomicUsize::new(1),
+            turns: Turns::default(),
+            released: Notify::new(),
+            wake: Notify::new(),
+            activity: Notify::new(),
+            completion: AsyncMutex::default(),
+            state: Mutex::default(),
+            _counted: Counted::default(),
+        }
+    }
 }
 
 /// The state shared by successive contenders and the local holder.
@@ -185,7 +197,7 @@ impl WaitQueues {
             }
             Entry::Occupied(entry) => {
                 let queue = entry.into_mut().get_or_insert_default();
-                queue.others.fetch_add(1, Ordering::Relaxed);
+                queue.waiters.fetch_add(1, Ordering::Relaxed);
                 Some(Arc::clone(queue))
             }
         }
@@ -207,7 +219,7 @@ impl WaitQueues {
     #[must_use = "the owner must be passed to `schedule_cleanup`"]
     pub(crate) fn leave(&self, key: &Key, queue: &WaitQueue) -> Option<Box<WaitState>> {
         let mut queues = self.queues.lock();
-        if queue.others.fetch_sub(1, Ordering::Relaxed) > 0 {
+        if queue.waiters.fetch_sub(1, Ordering::Relaxed) > 1 {
             return None;
         }
         queues.remove(&queue_key(key));
@@ -246,9 +258,10 @@ impl WaitQueues {
 }
 
 impl WaitQueue {
-    /// Returns the number of waiters, including contenders.
+    /// Returns the number of waiters, including contenders. This is 0 if the last one has left since the queue was
+    /// found.
     pub(crate) fn waiters(&self) -> usize {
-        self.others.load(Ordering::Relaxed) + 1
+        self.waiters.load(Ordering::Relaxed)
     }
 
     /// Whether a contender's attempt has failed, so that it is now waiting for a hand-over or for its next
@@ -313,7 +326,7 @@ impl WaitQueue {
     /// Records that the contender was granted the key, so that the waiters behind it wait for its release.
     /// For a reader, `cutoff` is passed to [`Turns::admit_readers`].
     pub(crate) fn on_granted(&self, lease: &Lease, cutoff: Option<Instant>) {
-        let is_alone = self.others.load(Ordering::Relaxed) == 0;
+        let is_alone = self.waiters() == 1;
         if is_alone {
             return;
         }

@@ -1,7 +1,7 @@
 //! Tracks the leases that the current call chain holds. A nested call for the same key then fails instead of
 //! deadlocking, and a ticket can cover the locks of its callers.
 
-use std::{cell::Cell, future::poll_fn, pin::Pin, sync::Arc};
+use std::{future::poll_fn, pin::Pin, sync::Arc};
 
 use tokio::task::{Id, try_id};
 
@@ -12,13 +12,13 @@ use crate::{
         state::ManagerState,
     },
     types::key::Key,
-    util::sync::OnDrop,
+    util::{sync::OnDrop, sys::ThreadSlot},
 };
 
 thread_local! {
     /// The frame of the innermost locked future that this thread is polling. A tokio task-local would be
     /// generic over the future, and would account for two thirds of a locked function's generated code.
-    static INNERMOST: Cell<Option<Arc<Frame>>> = const { Cell::new(None) };
+    static INNERMOST: ThreadSlot<Arc<Frame>> = const { ThreadSlot::new(None) };
 }
 
 /// One locked future in the call chain, linked to the frame of the locked future that polls it.

@@ -3,15 +3,12 @@
 //! If such a request gets no response, the key may be free. The retry then finds that the owner no longer holds the
 //! key, which does not show that the lease was lost.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering::Relaxed},
-};
+use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use futures_util::TryFutureExt;
 
 use super::LockGuard;
-use crate::store::StoreFuture;
+use crate::{store::StoreFuture, util::sync::AtomicBool};
 
 /// Tracks whether one of the attempts to store a record has also released the key.
 pub(super) struct CombinedRelease {

@@ -10,11 +10,7 @@
 //! - `transaction` lets a PostgreSQL transaction verify the lock.
 //! - `without_postgres` names the missing feature if you call a PostgreSQL method without it.
 
-use std::{
-    fmt, iter,
-    sync::{Arc, atomic::AtomicBool},
-    time::Duration,
-};
+use std::{fmt, iter, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use tokio::{runtime::Handle, task, time::Instant};
@@ -32,6 +28,7 @@ use crate::{
         options::misuse,
         token::FencingToken,
     },
+    util::sync::AtomicBool,
 };
 
 mod body;

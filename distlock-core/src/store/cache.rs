@@ -1,13 +1,13 @@
 //! Maps whose entries expire. [`TtlCache`] may evict an entry early, and [`SweptMap`] never does.
 
-use std::{
-    hash::Hash,
-    sync::atomic::{AtomicBool, Ordering},
-};
+use std::{hash::Hash, sync::atomic::Ordering};
 
 use tokio::time::Instant;
 
-use crate::util::{sync::Mutex, sys::HashMap};
+use crate::util::{
+    sync::{AtomicBool, Mutex},
+    sys::HashMap,
+};
 
 /// The capacity of a [`TtlCache`].
 const MAX_ENTRIES: usize = 1024;

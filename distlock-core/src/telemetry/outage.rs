@@ -1,8 +1,11 @@
 //! Logs the start and the end of a server's outage.
 
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::Ordering;
 
-use crate::types::error::{StoreError, StoreErrorKind};
+use crate::{
+    types::error::{StoreError, StoreErrorKind},
+    util::sync::AtomicU32,
+};
 
 /// Tracks whether a server is down, so that each outage is logged only once.
 #[derive(Default)]

@@ -5,6 +5,7 @@
 //! cargo run --release -p faults -- quorum --seeds 10000                 # a quorum, in virtual time
 //! cargo run --release -p faults -- soak one --minutes 10 --seed 7       # real servers and processes
 //! cargo run --release -p faults -- broken                               # what the simulation notices
+//! cargo run -p faults -- threads memory --seeds 10000                   # thread switches; or `redis`
 //! ```
 #![expect(missing_docs, reason = "fields and variants have the names of what they hold")]
 
@@ -15,6 +16,7 @@ pub mod quorum;
 pub mod schedules;
 pub mod simulate;
 pub mod soak;
+pub mod threads;
 
 pub use test_support::judge;
 

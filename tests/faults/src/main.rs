@@ -1,4 +1,4 @@
-//! The words of the program: `simulate`, `quorum`, `soak` and `broken`.
+//! The words of the program: `simulate`, `threads`, `quorum`, `soak` and `broken`.
 
 use std::{fs, process::ExitCode, time::Duration};
 
@@ -6,17 +6,25 @@ use faults::{
     Outcome, broken,
     options::Options,
     quorum,
-    schedules::{Choice, run_all},
-    simulate::{ONCE_BROKEN, READER_OVERLAPS, plan::Kinds, schedule, server::change_scripts},
+    schedules::{Choice, run_all, run_some},
+    simulate::{
+        ONCE_BROKEN, READER_OVERLAPS,
+        plan::{Kinds, Plan},
+        schedule,
+        server::change_scripts,
+    },
     soak,
+    threads::{self, plan::StoreKind},
 };
 
-const USAGE: &str = "`simulate`, `quorum`, `soak one|quorum|cluster|sentinel` and `broken`";
+const USAGE: &str =
+    "`simulate`, `threads memory|redis`, `quorum`, `soak one|quorum|cluster|sentinel` and `broken`";
 
 fn main() -> ExitCode {
     let mut options = Options::new(std::env::args().skip(1));
     let result = match options.word().as_deref() {
         Some("simulate") => simulate(options),
+        Some("threads") => run_threads(options),
         Some("quorum") => run_quorum(options),
         Some("soak") => run_soak(options),
         Some("broken") => run_broken(options),
@@ -39,13 +47,14 @@ fn main() -> ExitCode {
 /// Runs schedules of several processes and one server. `--once-broken` begins with those that once broke a
 /// promise. `--permits N` gives each key so many, and `--mixed` adds calls for several keys and leaders.
 /// `--replay` makes most calls use `once` and `replay`, and `--shared` makes some calls readers.
-/// `--unfair` makes most calls use `fair = false` on one key.
+/// `--unfair` makes most calls use `fair = false` on one key. `--no-faults` skips the seeds that have faults.
 /// `--scripts FILE` changes the scripts on the server as a patch of them says.
 fn simulate(mut options: Options) -> Outcome<bool> {
     let mut choice = Choice::read(&mut options, 1000)?;
     if options.flag("--once-broken") {
         choice.first = &ONCE_BROKEN;
     }
+    let is_quiet_only = options.flag("--no-faults");
     let flags = ["--mixed", "--replay", "--shared", "--unfair"].map(|name| options.flag(name));
     let kinds = match (options.number("--permits")?, flags) {
         (None, [false, false, false, false]) => Kinds::Plain,
@@ -63,15 +72,33 @@ fn simulate(mut options: Options) -> Outcome<bool> {
     if let Some(file) = options.value("--scripts")? {
         change_scripts(&fs::read_to_string(&file).map_err(|error| format!("{file}: {error}"))?);
     }
-    let known =
-        "`--once-broken`, `--permits N`, `--mixed`, `--replay`, `--shared`, `--unfair`, `--scripts FILE`";
+    let known = "`--once-broken`, `--no-faults`, `--permits N`, `--mixed`, `--replay`, `--shared`, `--unfair`, \
+                 `--scripts FILE`";
     options.end(&format!("{known}, {}", Choice::OPTIONS))?;
-    let sums = run_all(&choice, |seed, in_words| schedule(seed, kinds, in_words));
+    let is_wanted = |seed| !is_quiet_only || Plan::draw(seed).is_quiet();
+    let sums = run_some(&choice, is_wanted, |seed, in_words| schedule(seed, kinds, in_words));
     println!("{sums}");
     // A few schedules may have no overlap by coincidence.
     if kinds == Kinds::Shared && sums.schedules >= 20 && sums.counts.get(READER_OVERLAPS) == Some(&0) {
         return Err("no two readers ever held a key together".into());
     }
+    Ok(sums.failed.is_empty())
+}
+
+/// Runs small programs with thread switches. Each seed also selects a program, unless `--program N` does.
+fn run_threads(mut options: Options) -> Outcome<bool> {
+    let store = match options.word().as_deref() {
+        Some("memory") => StoreKind::Memory,
+        Some("redis") => StoreKind::Redis,
+        _ => return Err("`threads` needs a store: `memory` or `redis`".into()),
+    };
+    let choice = Choice::read(&mut options, 1000)?;
+    let program = options.number("--program")?;
+    options.end(&format!("`--program N`, {}", Choice::OPTIONS))?;
+    let sums = run_all(&choice, |seed, is_traced| {
+        threads::schedule(store, program.unwrap_or(seed), seed, is_traced)
+    });
+    println!("{sums}");
     Ok(sums.failed.is_empty())
 }
 

@@ -4,3 +4,4 @@ mod judge;
 mod schedules;
 mod server_model;
 mod soaks;
+mod threads;

@@ -27,10 +27,7 @@
 use std::{
     ops::Deref,
     panic::catch_unwind,
-    sync::{
-        Arc, Weak,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, Weak, atomic::Ordering},
     time::Duration,
 };
 
@@ -50,7 +47,7 @@ use crate::{
     telemetry,
     types::error::{StoreError, StoreErrorKind},
     util::{
-        sync::{Count, Mutex, OnDrop},
+        sync::{AtomicBool, Count, Mutex, OnDrop},
         sys::{self, RuntimeId},
     },
 };

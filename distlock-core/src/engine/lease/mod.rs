@@ -16,7 +16,7 @@
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::{Arc, OnceLock, atomic::AtomicBool},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -33,7 +33,7 @@ use crate::{
         token::{FencingToken, OwnerToken},
     },
     util::{
-        sync::{Count, Mutex},
+        sync::{AtomicBool, Count, Mutex},
         sys::{self, Counted},
     },
 };

@@ -7,10 +7,7 @@
 use std::{
     borrow::Borrow,
     fmt,
-    sync::{
-        Arc, Weak,
-        atomic::{AtomicU8, AtomicU64, Ordering},
-    },
+    sync::{Arc, Weak, atomic::Ordering},
     time::Duration,
 };
 
@@ -33,7 +30,7 @@ use crate::{
         options::Release,
         token::{Label, OwnerToken},
     },
-    util::sync::{Count, Mutex},
+    util::sync::{AtomicU8, AtomicU64, Count, Mutex},
 };
 
 mod server_clock;

@@ -2,13 +2,13 @@
 
 use std::{
     collections::{BTreeSet, HashMap},
-    sync::{Arc, MutexGuard, OnceLock, Weak},
+    sync::{Arc, OnceLock, Weak},
 };
 
 use crate::{
     engine::lease::Lease,
     types::{error::LostReason, key::Key},
-    util::sync::Mutex,
+    util::sync::{Mutex, MutexGuard},
 };
 
 /// A test manager's leases and planned losses. For any other manager this stays uninitialised.

@@ -4,10 +4,7 @@ use std::{
     collections::HashMap,
     future::pending,
     pin::pin,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, atomic::Ordering},
 };
 
 use redis::{PushInfo, PushKind, RedisResult, ToRedisArgs, Value, aio::ConnectionLike, cmd};
@@ -21,7 +18,10 @@ use super::{
 };
 use crate::{
     types::{error::StoreError, key::Key},
-    util::{sync::Mutex, sys},
+    util::{
+        sync::{AtomicBool, Mutex},
+        sys,
+    },
 };
 
 /// The push message state of one connection.

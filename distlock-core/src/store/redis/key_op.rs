@@ -1,15 +1,6 @@
 //! A store's shared state ([`Inner`]), and the context that sends the commands of one operation ([`KeyOp`]).
 
-use std::{
-    future::poll_fn,
-    mem::take,
-    pin::pin,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU32},
-    },
-    time::Duration,
-};
+use std::{future::poll_fn, mem::take, pin::pin, sync::Arc, time::Duration};
 
 use redis::{Cmd, FromRedisValue, Pipeline, RedisError, ToRedisArgs, Value, cmd};
 use tokio::time::Instant;
@@ -32,7 +23,7 @@ use crate::{
         error::{StoreError, StoreErrorKind},
         key::Key,
     },
-    util::sync::pinned,
+    util::sync::{AtomicBool, AtomicU32, pinned},
 };
 
 pub(super) type Result<T> = std::result::Result<T, StoreError>;

@@ -1,16 +1,13 @@
 //! The Lua scripts, helpers for their arguments, and which commands the server is known to have.
 
 use std::{
-    sync::{
-        LazyLock,
-        atomic::{AtomicU8, Ordering},
-    },
+    sync::{LazyLock, atomic::Ordering},
     time::Duration,
 };
 
 use redis::{RedisWrite, ToRedisArgs};
 
-use crate::types::token::OwnerToken;
+use crate::{types::token::OwnerToken, util::sync::AtomicU8};
 
 /// The lock scripts. Each one is documented at the top of its source file in `lua/`.
 #[derive(Clone, Copy)]

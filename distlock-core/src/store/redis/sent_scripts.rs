@@ -1,8 +1,9 @@
 //! Tracks which scripts have been sent on a connection, so that a burst of calls sends each source once.
 
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::Ordering;
 
 use super::script::Script;
+use crate::util::sync::AtomicU32;
 
 /// How often the source of each script has been sent on a connection. The count restarts after an `EVAL` has failed.
 #[derive(Default)]

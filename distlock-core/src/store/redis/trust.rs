@@ -4,14 +4,12 @@
 //! one, so an acquire of a held key could read the `OK` of the acquire before it. After any sign of such a
 //! shift, no reply on the connection is used, and the connection is replaced.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
-};
+use std::sync::{Arc, atomic::Ordering};
 
 use redis::RedisError;
 
 use super::errors::closed;
+use crate::util::sync::AtomicBool;
 
 /// Shared by a connection and the listener for its push messages. Once revoked, it stays revoked.
 #[derive(Clone, Default)]

@@ -6,10 +6,7 @@
 
 use std::{
     future::pending,
-    sync::{
-        Arc, OnceLock,
-        atomic::{AtomicUsize, Ordering},
-    },
+    sync::{Arc, OnceLock, atomic::Ordering},
     time::Duration,
 };
 
@@ -34,7 +31,7 @@ use crate::{
     },
     util::{
         backoff::Backoff,
-        sync::Mutex,
+        sync::{AtomicUsize, Mutex},
         sys::{self, Counted, HashMap},
     },
 };

@@ -1,15 +1,28 @@
 //! Small utilities: a non-poisoning mutex, an awaitable counter, a drop guard, and in-place boxing of
 //! futures.
+//!
+//! Take mutexes and atomics from this module, and not from std. With the `simulation` feature, a test can then switch
+//! threads at each of their operations. Without the feature, the guard and the atomics are std's own types.
 
+#[cfg(not(feature = "simulation"))]
+pub(crate) use std::sync::{
+    MutexGuard,
+    atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, AtomicUsize},
+};
 use std::{
     pin::Pin,
-    sync::{
-        self, MutexGuard, PoisonError,
-        atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst},
-    },
+    sync::{self, PoisonError, atomic::Ordering::SeqCst},
 };
 
 use tokio::sync::Notify;
+
+#[cfg(feature = "simulation")]
+mod simulated;
+#[cfg(feature = "simulation")]
+pub(crate) mod threads;
+
+#[cfg(feature = "simulation")]
+pub(crate) use simulated::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, AtomicUsize, MutexGuard};
 
 /// A mutex without poisoning.
 ///
@@ -23,8 +36,15 @@ impl<T> Mutex<T> {
         Self(sync::Mutex::new(value))
     }
 
+    #[cfg(not(feature = "simulation"))]
     pub(crate) fn lock(&self) -> MutexGuard<'_, T> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    #[cfg(feature = "simulation")]
+    #[track_caller]
+    pub(crate) fn lock(&self) -> MutexGuard<'_, T> {
+        MutexGuard::lock(&self.0)
     }
 
     pub(crate) fn get_mut(&mut self) -> &mut T {

@@ -15,8 +15,17 @@ use tokio::{
 use uuid::Uuid;
 
 pub(crate) mod simulation;
+#[cfg(feature = "simulation")]
+mod threads;
 
 use simulation::{Connecting, World, with_world};
+#[cfg(feature = "simulation")]
+pub(crate) use threads::ThreadSlot;
+
+/// The contents of a thread-local that stays set while other code runs. In a simulation, each simulated thread has its
+/// own value.
+#[cfg(not(feature = "simulation"))]
+pub(crate) type ThreadSlot<T> = std::cell::Cell<Option<T>>;
 
 /// A hash map with a fast hasher. Its iteration order is random, except with the `simulation` feature, which
 /// needs reproducible runs.
@@ -35,7 +44,11 @@ where
 {
     #[cfg(feature = "simulation")]
     if let Some(lane) = with_world(World::lane) {
-        return runtime.spawn(simulation::InLane::new(lane, future));
+        let future = simulation::InLane::new(lane, future);
+        return match super::sync::threads::installed() {
+            Some(scheduler) => threads::spawn(scheduler, runtime, future),
+            None => runtime.spawn(future),
+        };
     }
     runtime.spawn(future)
 }

@@ -8,10 +8,7 @@
 //! [`probes`] sends the probes, and [`findings`] interprets the results. The `diagnose` module next to this one
 //! runs the check on demand, with additional probes.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
-};
+use std::sync::{Arc, atomic::Ordering};
 
 use probes::{Probe, ProbeResults};
 use redis::aio::ConnectionLike;
@@ -32,7 +29,7 @@ use crate::{
         error::{Denial, StoreError, StoreErrorKind},
         limits::GrantDelay,
     },
-    util::sync::Mutex,
+    util::sync::{AtomicBool, Mutex},
 };
 
 pub(super) mod findings;

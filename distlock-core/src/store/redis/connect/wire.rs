@@ -12,10 +12,7 @@ use std::{
     future::{pending, poll_fn},
     mem::take,
     pin::pin,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
+    sync::{Arc, atomic::Ordering::Relaxed},
 };
 
 use futures_util::FutureExt;
@@ -42,7 +39,7 @@ use super::{
     pool::{ASSUME_ALIVE_FOR, Pool},
     sentinel::SwitchListener,
 };
-use crate::types::error::StoreError;
+use crate::{types::error::StoreError, util::sync::AtomicU64};
 
 /// A connection and its associated state.
 pub(crate) struct Connection {

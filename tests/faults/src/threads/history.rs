@@ -1,0 +1,206 @@
+//! What the calls of the current program are doing, and the checks that apply while they run.
+
+use std::{
+    cell::RefCell,
+    collections::BTreeMap,
+    future::poll_fn,
+    mem,
+    task::{Poll, Waker},
+};
+
+use super::{
+    log,
+    plan::{Call, Form},
+};
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Stage {
+    NotStarted,
+    Acquiring,
+    Holding,
+    /// The call holds its lock until the driver ends the round.
+    Lingering,
+    Releasing,
+}
+
+/// The state of the first process.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(super) enum Phase {
+    #[default]
+    Running,
+    ShuttingDown,
+    Exited,
+}
+
+#[derive(Default)]
+pub(super) struct History {
+    /// How many locked functions have ended. The driver adds to this if calls wait for an event that never comes.
+    pub(super) events: u64,
+    /// The calls start in round 1, and each later round ends the lingering functions.
+    pub(super) round: u64,
+    pub(super) phase: Phase,
+    /// Rises whenever a call changes its stage.
+    pub(super) progress: u64,
+    /// The tasks other than calls that the driver is waiting for.
+    pub(super) chores: usize,
+    /// Whether the work of a `once` call has succeeded, so that a completion record may exist.
+    pub(super) may_have_record: bool,
+    /// Whether a `once` call has returned its success, so that a completion record must exist.
+    pub(super) must_have_record: bool,
+    /// The calls that have not returned, by ID.
+    open: BTreeMap<usize, (Call, Stage)>,
+    latest_tokens: BTreeMap<&'static str, u64>,
+    has_ticked: bool,
+    counts: BTreeMap<&'static str, u64>,
+    listeners: Vec<Waker>,
+}
+
+thread_local! {
+    static HISTORY: RefCell<History> = RefCell::default();
+}
+
+pub(super) fn reset() {
+    HISTORY.take();
+}
+
+pub(super) fn with<T>(access: impl FnOnce(&mut History) -> T) -> T {
+    HISTORY.with_borrow_mut(access)
+}
+
+/// Applies a change that tasks may be waiting for in [`until`].
+pub(super) fn announce(change: impl FnOnce(&mut History)) {
+    with(change);
+    with(|history| mem::take(&mut history.listeners)).into_iter().for_each(Waker::wake);
+}
+
+pub(super) async fn until(is_reached: impl Fn(&History) -> bool) {
+    poll_fn(|context| {
+        with(|history| {
+            if is_reached(history) {
+                return Poll::Ready(());
+            }
+            history.listeners.push(context.waker().clone());
+            Poll::Pending
+        })
+    })
+    .await;
+}
+
+pub(super) fn counts() -> Vec<(&'static str, u64)> {
+    with(|history| history.counts.clone().into_iter().collect())
+}
+
+impl History {
+    pub(super) fn count(&mut self, what: &'static str) {
+        *self.counts.entry(what).or_default() += 1;
+    }
+
+    pub(super) fn add(&mut self, call: Call) {
+        self.open.insert(call.id, (call, Stage::NotStarted));
+    }
+
+    /// Does nothing for a call whose process has exited.
+    pub(super) fn set_stage(&mut self, call: &Call, new_stage: Stage) {
+        if let Some((_, stage)) = self.open.get_mut(&call.id) {
+            log::trace(|| format!("  call {}: {new_stage:?}", call.id));
+            *stage = new_stage;
+            self.progress += 1;
+        }
+    }
+
+    pub(super) fn on_returned(&mut self, call: &Call) {
+        self.open.remove(&call.id);
+        self.progress += 1;
+    }
+
+    /// Checks mutual exclusion, at the start of a locked function.
+    pub(super) fn on_granted(&mut self, call: &Call) {
+        self.count("grants");
+        if !self.has_room_for(call) {
+            log::violated(format!("two holders: call {} runs while its key is held", call.id));
+        }
+        self.set_stage(call, Stage::Holding);
+    }
+
+    pub(super) fn on_fencing_token(&mut self, call: &Call, token: u64) {
+        self.count("fencing tokens");
+        if let Some(previous) = self.latest_tokens.insert(call.keys[0], token)
+            && previous >= token
+        {
+            log::violated(format!("call {} got the fencing token {token} after {previous}", call.id));
+        }
+    }
+
+    /// Checks that completed work does not run again, at the start of a locked function.
+    pub(super) fn check_not_completed(&self, call: &Call) {
+        if matches!(call.form, Form::Once { .. }) && self.must_have_record {
+            log::violated(format!("call {} repeats completed work", call.id));
+        }
+    }
+
+    /// Checks that only one call completes the work, when a `once` call returns its success.
+    pub(super) fn on_completed(&mut self, call: &Call) {
+        self.count("completions");
+        // "Recording work after a lost lease" in guarantees.md: a shutdown can prevent the record.
+        if !self.is_shutting_down(call) && mem::replace(&mut self.must_have_record, true) {
+            log::violated(format!("call {} completed the work a second time", call.id));
+        }
+    }
+
+    pub(super) fn on_exit(&mut self) {
+        self.count("shutdowns");
+        self.phase = Phase::Exited;
+        self.open.retain(|_, (call, _)| !call.is_in_first_process());
+        self.progress += 1;
+    }
+
+    /// Returns true only once. Several ticks could add up to a timeout, or to the expiry of a paused thread's lease.
+    pub(super) fn take_tick(&mut self) -> bool {
+        !mem::replace(&mut self.has_ticked, true)
+    }
+
+    pub(super) fn is_shutting_down(&self, call: &Call) -> bool {
+        call.is_in_first_process() && self.phase != Phase::Running
+    }
+
+    pub(super) fn is_finished(&self) -> bool {
+        self.open.is_empty() && self.chores == 0
+    }
+
+    /// Whether everything that is left waits for an event.
+    pub(super) fn needs_event(&self) -> bool {
+        self.round > 0
+            && self.phase != Phase::ShuttingDown
+            && self.open.values().all(|(_, stage)| *stage == Stage::NotStarted)
+    }
+
+    pub(super) fn calls_in(&self, wanted: Stage) -> impl Iterator<Item = &Call> {
+        self.open.values().filter(move |(_, stage)| *stage == wanted).map(|(call, _)| call)
+    }
+
+    /// Whether calls are waiting although the holders leave room for each of them, such as a free permit.
+    pub(super) fn has_room_for_waiters(&self) -> bool {
+        let mut waiters = self.calls_in(Stage::Acquiring).peekable();
+        waiters.peek().is_some() && waiters.all(|call| self.has_room_for(call))
+    }
+
+    fn has_room_for(&self, call: &Call) -> bool {
+        call.keys.iter().all(|key| {
+            let holders = self.calls_in(Stage::Holding).chain(self.calls_in(Stage::Lingering));
+            let mut holders = holders.filter(|holder| holder.keys.contains(key));
+            if call.is_shared {
+                holders.all(|holder| holder.is_shared)
+            } else {
+                holders.count() < call.permits
+            }
+        })
+    }
+
+    /// Describes the calls that have not returned.
+    pub(super) fn describe_open(&self) -> String {
+        let calls: Vec<_> =
+            self.open.values().map(|(call, stage)| format!("call {} is {stage:?}", call.id)).collect();
+        let shutdown = (self.phase == Phase::ShuttingDown).then(|| "the shutdown is in progress".to_owned());
+        calls.into_iter().chain(shutdown).collect::<Vec<_>>().join(", ")
+    }
+}

@@ -1,0 +1,110 @@
+//! Small programs with thread switches at each mutex and atomic.
+
+use std::{collections::BTreeSet, thread};
+
+use faults::{
+    schedules::Report,
+    threads::{
+        plan::StoreKind::{self, Memory, Redis},
+        schedule,
+    },
+};
+
+#[track_caller]
+fn passes(store: StoreKind, program: u64, seed: u64) -> Report {
+    let report = schedule(store, program, seed, false);
+    let store = format!("{store:?}").to_lowercase();
+    assert!(
+        report.violations.is_empty(),
+        "`faults threads {store} --program {program} --from {seed} --seeds 1 --trace`: {:#?}",
+        report.violations
+    );
+    report
+}
+
+/// Runs the program of each seed below `seeds`, and checks that they have exercised everything that is counted.
+#[track_caller]
+fn programs_pass(store: StoreKind, seeds: u64) {
+    let counts = (0..seeds).flat_map(|seed| passes(store, seed, seed).counts);
+    let seen: BTreeSet<_> = counts.filter(|(_, count)| *count > 0).map(|(what, _)| what).collect();
+    let expected = [
+        "cancellations",
+        "completions",
+        "fencing tokens",
+        "grants",
+        "shutdowns",
+        "terms",
+        "thread switches within a poll",
+    ];
+    assert_eq!(seen, expected.into());
+}
+
+/// Runs the seed that first exposed a race. A change to the core shifts that seed's thread switches, so this also runs
+/// the same program with other seeds.
+#[track_caller]
+fn race_is_absent(store: StoreKind, seed: u64) {
+    passes(store, seed, seed);
+    for other_seed in 0..if store == Memory { 400 } else { 60 } {
+        passes(store, seed, other_seed);
+    }
+}
+
+#[test]
+fn seeded_programs_pass_in_memory() {
+    programs_pass(Memory, 1000);
+}
+
+#[test]
+fn seeded_programs_pass_on_redis() {
+    programs_pass(Redis, 150);
+}
+
+#[test]
+fn a_seed_replays_its_thread_switches_exactly() {
+    for store in [Memory, Redis] {
+        for seed in 0..12 {
+            let trace = schedule(store, seed, seed, true).lines;
+            assert!(trace.iter().any(|line| line.contains("keeper")), "the trace has the core's steps");
+            // Unlike this thread, a new one has no state from earlier schedules.
+            let replay = thread::spawn(move || schedule(store, seed, seed, true).lines).join().unwrap();
+            let difference = trace.iter().zip(&replay).find(|(first, second)| first != second);
+            assert_eq!((difference, trace.len()), (None, replay.len()), "{store:?}, seed {seed}");
+            assert!(trace != schedule(store, seed, seed + 1, true).lines, "another seed has other switches");
+        }
+    }
+}
+
+#[test]
+fn a_call_without_wait_does_not_panic_while_the_last_waiter_leaves() {
+    race_is_absent(Memory, 566);
+}
+
+#[test]
+fn a_shutdown_releases_a_lease_that_is_starting() {
+    race_is_absent(Memory, 26);
+}
+
+#[test]
+fn a_shutdown_waits_for_a_release_that_is_starting() {
+    race_is_absent(Memory, 421);
+}
+
+#[test]
+fn a_shutdown_notices_the_end_of_the_last_call() {
+    race_is_absent(Memory, 1099);
+}
+
+#[test]
+fn a_waiter_that_registers_during_a_release_does_not_sleep() {
+    race_is_absent(Redis, 164);
+}
+
+#[test]
+fn the_release_after_a_local_hand_over_wakes_the_next_waiter() {
+    race_is_absent(Redis, 625);
+}
+
+#[test]
+fn a_hand_over_message_wakes_its_waiter() {
+    race_is_absent(Redis, 2);
+}
