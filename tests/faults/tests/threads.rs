@@ -39,13 +39,13 @@ fn programs_pass(store: StoreKind, seeds: u64) {
     assert_eq!(seen, expected.into());
 }
 
-/// Runs the seed that first exposed a race. A change to the core shifts that seed's thread switches, so this also runs
+/// Runs a program with a seed that exposes a race. A change to the core shifts that seed's thread switches, so this also runs
 /// the same program with other seeds.
 #[track_caller]
-fn race_is_absent(store: StoreKind, seed: u64) {
-    passes(store, seed, seed);
+fn race_is_absent(store: StoreKind, program: u64, seed: u64) {
+    passes(store, program, seed);
     for other_seed in 0..if store == Memory { 400 } else { 60 } {
-        passes(store, seed, other_seed);
+        passes(store, program, other_seed);
     }
 }
 
@@ -69,42 +69,47 @@ fn a_seed_replays_its_thread_switches_exactly() {
             let replay = thread::spawn(move || schedule(store, seed, seed, true).lines).join().unwrap();
             let difference = trace.iter().zip(&replay).find(|(first, second)| first != second);
             assert_eq!((difference, trace.len()), (None, replay.len()), "{store:?}, seed {seed}");
-            assert!(trace != schedule(store, seed, seed + 1, true).lines, "another seed has other switches");
+            assert_ne!(trace, schedule(store, seed, seed + 1, true).lines, "another seed has other switches");
         }
     }
 }
 
 #[test]
 fn a_call_without_wait_does_not_panic_while_the_last_waiter_leaves() {
-    race_is_absent(Memory, 566);
+    race_is_absent(Memory, 566, 566);
 }
 
 #[test]
 fn a_shutdown_releases_a_lease_that_is_starting() {
-    race_is_absent(Memory, 26);
+    race_is_absent(Memory, 26, 26);
 }
 
 #[test]
 fn a_shutdown_waits_for_a_release_that_is_starting() {
-    race_is_absent(Memory, 421);
+    race_is_absent(Memory, 421, 421);
 }
 
 #[test]
 fn a_shutdown_notices_the_end_of_the_last_call() {
-    race_is_absent(Memory, 1099);
+    race_is_absent(Memory, 1099, 1099);
 }
 
 #[test]
 fn a_waiter_that_registers_during_a_release_does_not_sleep() {
-    race_is_absent(Redis, 164);
+    race_is_absent(Redis, 164, 28);
 }
 
 #[test]
 fn the_release_after_a_local_hand_over_wakes_the_next_waiter() {
-    race_is_absent(Redis, 625);
+    race_is_absent(Redis, 625, 625);
 }
 
 #[test]
 fn a_hand_over_message_wakes_its_waiter() {
-    race_is_absent(Redis, 2);
+    race_is_absent(Redis, 2, 2);
+}
+
+#[test]
+fn a_waiter_does_not_overtake_the_subscription_of_its_connection() {
+    race_is_absent(Redis, 7099, 602);
 }

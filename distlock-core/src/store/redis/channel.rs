@@ -2,9 +2,10 @@
 
 use std::{
     collections::HashMap,
-    future::pending,
+    future::{pending, poll_fn},
     pin::pin,
     sync::{Arc, atomic::Ordering},
+    task::Poll,
 };
 
 use redis::{PushInfo, PushKind, RedisResult, ToRedisArgs, Value, aio::ConnectionLike, cmd};
@@ -34,6 +35,8 @@ pub(crate) struct Channel {
     pub(super) name: Arc<str>,
     /// SUBSCRIBE was sent. Set by the first waiter, cleared if the subscription fails.
     is_subscribed: AtomicBool,
+    /// Held while SUBSCRIBE is being queued on the connection.
+    subscribing: Mutex<()>,
     /// SUBSCRIBE was sent, and the push that confirms it has not arrived.
     awaits_confirmation: AtomicBool,
     /// Whether `CLIENT TRACKING` succeeded. The command is sent once, on first use.
@@ -56,6 +59,7 @@ impl Channel {
         Arc::new(Self {
             name,
             is_subscribed: AtomicBool::new(false),
+            subscribing: Mutex::default(),
             awaits_confirmation: AtomicBool::new(false),
             supports_tracking: OnceCell::new(),
             trust: Trust::default(),
@@ -64,7 +68,7 @@ impl Channel {
     }
 
     pub(super) fn is_subscribed(&self) -> bool {
-        self.is_subscribed.load(Ordering::Relaxed)
+        self.is_subscribed.load(Ordering::Acquire)
     }
 
     /// Subscribes the connection to its channel, unless it is already subscribed. The server processes the
@@ -76,13 +80,27 @@ impl Channel {
         connection: &mut (impl ConnectionLike + Send),
         key: impl ToRedisArgs,
     ) -> Result<(), StoreError> {
-        if self.is_subscribed.swap(true, Ordering::Relaxed) {
+        if self.is_subscribed() {
             return Ok(());
         }
-        self.awaits_confirmation.store(true, Ordering::Release);
-        // Boxed, because only the first waiter of a connection gets here.
-        let subscribed =
-            Box::pin(self.subscriptions.subscribe(connection, &self.trust, &self.name, key)).await;
+        // Boxed, because only the first waiters of a connection get here.
+        let mut command = Box::pin(self.subscriptions.subscribe(connection, &self.trust, &self.name, key));
+        let first_poll = poll_fn(|cx| {
+            // The first poll queues the command on the connection. A waiter on another thread must not send its
+            // request before that, because a release drops the entry of a waiter that has no subscription.
+            let _subscribing = self.subscribing.lock();
+            Poll::Ready((!self.is_subscribed()).then(|| {
+                self.awaits_confirmation.store(true, Ordering::Release);
+                let polled = command.as_mut().poll(cx);
+                self.is_subscribed.store(true, Ordering::Release);
+                polled
+            }))
+        });
+        let subscribed = match first_poll.await {
+            None => return Ok(()),
+            Some(Poll::Ready(subscribed)) => subscribed,
+            Some(Poll::Pending) => command.await,
+        };
         subscribed.inspect_err(|_| {
             self.awaits_confirmation.store(false, Ordering::Release);
             self.is_subscribed.store(false, Ordering::Relaxed);

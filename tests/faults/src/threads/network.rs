@@ -131,9 +131,9 @@ pub(super) async fn serve() {
                 log::violated(format!("the server model does not implement {name}"));
             }
         });
-        Poll::Pending
+        Poll::<()>::Pending
     })
-    .await
+    .await;
 }
 
 /// Closes the connections of these lanes.

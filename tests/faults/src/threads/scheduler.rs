@@ -34,6 +34,7 @@ const MAX_STEPS: u64 = 300_000;
 /// The futures of a debug build need large stacks.
 const STACK_BYTES: usize = 2 << 20;
 
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 struct State {
     chance: Chance,
     /// The running thread gets a new priority once in this many steps.
