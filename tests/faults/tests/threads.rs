@@ -113,3 +113,8 @@ fn a_hand_over_message_wakes_its_waiter() {
 fn a_waiter_does_not_overtake_the_subscription_of_its_connection() {
     race_is_absent(Redis, 7099, 602);
 }
+
+#[test]
+fn readers_notice_within_a_heartbeat_that_a_writer_has_given_up() {
+    passes(Redis, 6773, 6773);
+}

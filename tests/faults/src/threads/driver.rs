@@ -20,6 +20,10 @@ use super::{
 /// 1,020 ms, and polls and an election's backoff take at most 250 ms.
 const LOST_WAKE_UP_MS: u64 = 900;
 
+/// "Waiting readers and writers" in waiting.md: on Redis, the readers behind a writer that times out or is cancelled can
+/// take 1.2 s to notice.
+const DEPARTED_WRITER_MS: u64 = 1300;
+
 pub(super) fn run(store: StoreKind, plan: &Plan) {
     log::trace(|| format!("{plan:#?}"));
     if store == StoreKind::Redis {
@@ -39,7 +43,7 @@ pub(super) fn run(store: StoreKind, plan: &Plan) {
         for lane in plan.calls.iter().map(|call| call.lane).collect::<BTreeSet<_>>() {
             spawn_chore(lane, warm_up(lane, manager_of(lane)));
         }
-        wait_for_tasks();
+        wait_for_tasks(store);
     }
 
     for &call in &plan.calls {
@@ -52,7 +56,7 @@ pub(super) fn run(store: StoreKind, plan: &Plan) {
     // Each spawn lets the new task run, so the tasks wait for the first round in order to start together.
     scheduler::set_preemptive(true);
     history::announce(|history| history.round += 1);
-    wait_for_tasks();
+    wait_for_tasks(store);
     // Background releases are batched, and some wait 100 ms for the holder's own release.
     for ms in [1, 1, 200] {
         clock::advance(ms);
@@ -69,7 +73,7 @@ pub(super) fn run(store: StoreKind, plan: &Plan) {
             StoreKind::Memory => spawn_chore(SECOND_PROCESS, check_memory_store(second.clone())),
             StoreKind::Redis => check_server(),
         }
-        wait_for_tasks();
+        wait_for_tasks(store);
     }
     scheduler::spawn(InLane::new(SECOND_PROCESS, async move { drop((first, second)) }));
     scheduler::stop_all();
@@ -84,7 +88,7 @@ fn spawn_chore(lane: u64, chore: impl Future<Output = ()> + 'static) {
 }
 
 /// Runs the tasks until all have ended, or until the first violation.
-fn wait_for_tasks() {
+fn wait_for_tasks(store: StoreKind) {
     let mut idle_ms = 0;
     let mut progress = 0;
     loop {
@@ -97,7 +101,9 @@ fn wait_for_tasks() {
             progress = latest;
             idle_ms = 0;
         }
-        if idle_ms >= LOST_WAKE_UP_MS {
+        let is_delay_documented = store == StoreKind::Redis
+            && history::with(|history| history.are_readers_behind_a_departed_writer());
+        if idle_ms >= if is_delay_documented { DEPARTED_WRITER_MS } else { LOST_WAKE_UP_MS } {
             let open = history::with(|history| history.describe_open());
             return log::violated(format!("lost wake-up or hang: no progress for {idle_ms} ms while {open}"));
         }

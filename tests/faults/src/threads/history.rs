@@ -33,6 +33,7 @@ pub(super) enum Phase {
 }
 
 #[derive(Default)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(super) struct History {
     /// How many locked functions have ended. The driver adds to this if calls wait for an event that never comes.
     pub(super) events: u64,
@@ -51,6 +52,8 @@ pub(super) struct History {
     open: BTreeMap<usize, (Call, Stage)>,
     latest_tokens: BTreeMap<&'static str, u64>,
     has_ticked: bool,
+    /// Whether a writer has stopped waiting without getting its key.
+    has_writer_given_up: bool,
     counts: BTreeMap<&'static str, u64>,
     listeners: Vec<Waker>,
 }
@@ -109,7 +112,8 @@ impl History {
     }
 
     pub(super) fn on_returned(&mut self, call: &Call) {
-        self.open.remove(&call.id);
+        let was_waiting = matches!(self.open.remove(&call.id), Some((_, Stage::Acquiring)));
+        self.has_writer_given_up |= was_waiting && !call.is_shared;
         self.progress += 1;
     }
 
@@ -182,6 +186,14 @@ impl History {
     pub(super) fn has_room_for_waiters(&self) -> bool {
         let mut waiters = self.calls_in(Stage::Acquiring).peekable();
         waiters.peek().is_some() && waiters.all(|call| self.has_room_for(call))
+    }
+
+    /// Whether only readers are waiting, and could join the key's readers now that a writer has given up.
+    pub(super) fn are_readers_behind_a_departed_writer(&self) -> bool {
+        self.has_writer_given_up
+            && self.has_room_for_waiters()
+            && self.calls_in(Stage::Acquiring).all(|call| call.is_shared)
+            && self.calls_in(Stage::Lingering).any(|call| call.is_shared)
     }
 
     fn has_room_for(&self, call: &Call) -> bool {
