@@ -124,6 +124,7 @@ impl Default for WaitQueue {
 
 /// The state shared by successive contenders and the local holder.
 #[derive(Default)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent of each other")]
 pub(crate) struct QueueState {
     /// The saved state of a contender that gave up.
     pub(crate) saved: Option<Box<WaitState>>,
