@@ -140,8 +140,9 @@ async fn a_callback_that_times_out_is_cancelled() {
     let builder = builder.password_callback(move || {
         let in_use = weak.upgrade();
         async move {
-            let _in_use = in_use;
-            Fault::Hang.login().await
+            let login = Fault::Hang.login().await;
+            drop(in_use);
+            login
         }
     });
     assert_mentions(&builder.connect().await.unwrap_err(), "connect_timeout");

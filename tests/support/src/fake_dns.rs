@@ -23,6 +23,10 @@ impl FakeDns {
     pub const SLOW: Duration = Duration::from_secs(5);
 
     /// Builds the library. At first, names resolve to 127.0.0.1 without a delay.
+    ///
+    /// # Panics
+    ///
+    /// If there is no C compiler.
     pub fn build() -> Self {
         let files = TempDir::new();
         fs::write(files.path().join("dns.c"), include_str!("fake_dns.c")).unwrap();
@@ -49,6 +53,10 @@ impl FakeDns {
     }
 
     /// Sets the result and the duration of the lookups that start from now on. An invalid address makes them fail.
+    ///
+    /// # Panics
+    ///
+    /// If the control directory is gone.
     pub fn respond(&self, address: &str, delay: Duration) {
         let next = self.directory.join("next");
         fs::write(&next, format!("{} {address}", delay.as_millis())).unwrap();
