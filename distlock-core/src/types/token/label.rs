@@ -67,9 +67,11 @@ impl Label {
     }
 
     fn interned(text: &str) -> Self {
-        Self::known(text).unwrap_or_else(|| {
+        // One critical section, so that a simulated schedule has the same steps whether or not the label is new.
+        let mut labels = LABELS.lock();
+        labels.iter().find(|label| label.0 == text).copied().unwrap_or_else(|| {
             let label = Self(text.to_owned().leak());
-            LABELS.lock().push(label);
+            labels.push(label);
             label
         })
     }
