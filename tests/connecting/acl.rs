@@ -318,8 +318,8 @@ fn a_server_for_each_right() -> Vec<(String, RedisServer)> {
     rights_of_waiters().map(|right| (right, RedisServer::start())).collect()
 }
 
-/// Each manager takes the key some times, beside the others. None loses its lock, and the key is free at the end.
-async fn take_turns(turns: u32, managers: &[LockManager], server: &RedisServer) {
+/// Each manager takes the key some times, beside the others. None loses its lock.
+async fn take_turns(turns: u32, managers: &[LockManager]) {
     let is_held = AtomicBool::new(false);
     let take = async |locks: &LockManager| {
         for _ in 0..turns {
@@ -331,7 +331,6 @@ async fn take_turns(turns: u32, managers: &[LockManager], server: &RedisServer) 
         }
     };
     in_time(SOON * 2, join_all(managers.iter().map(take))).await;
-    assert!(!server.has("lock:k").await);
 }
 
 /// Connects three processes of the user of the manual, and one that may do all.
@@ -348,10 +347,12 @@ async fn without_a_right_of_wait_queues_waiters_take_turns_by_polling() {
         allow(&server, &rules).await;
         let managers = four_processes(&server).await;
         let joined = server.calls(&["zadd"]).await;
-        take_turns(10, &managers[..3], &server).await;
+        take_turns(10, &managers[..3]).await;
+        assert!(!server.has("lock:k").await, "{missing}");
         // The question for a missing right may come again.
         assert!(server.calls(&["zadd"]).await <= joined + 6, "{missing}: waiters have joined a queue");
-        take_turns(10, &managers, &server).await;
+        take_turns(10, &managers).await;
+        assert!(!server.has("lock:k").await, "{missing}");
     };
     join_all(a_server_for_each_right().into_iter().map(without)).await;
 }
@@ -362,10 +363,18 @@ async fn a_right_of_wait_queues_that_is_taken_away_costs_nobody_the_lock() {
     let without = async |(missing, server): (String, RedisServer)| {
         allow(&server, &rules(ONE_SERVER)).await;
         let managers = four_processes(&server).await;
-        take_turns(10, &managers, &server).await;
+        take_turns(10, &managers).await;
+        assert!(!server.has("lock:k").await, "{missing}");
         server.command::<()>(&["ACL", "SETUSER", "locks", &missing.replace('+', "-")]).await;
         // A release that is not allowed to look at the queue leaves the key free until a waiter asks.
-        take_turns(1, &managers, &server).await;
+        take_turns(1, &managers).await;
+        if missing == "+zrem" {
+            // A waiter's entry now outlives its turn, so the process that may do all can hand the key to an owner
+            // that has left. That owner's process releases it in the background, long before the TTL of 30 s.
+            eventually(SOON, async || !server.has("lock:k").await).await;
+        } else {
+            assert!(!server.has("lock:k").await, "{missing}");
+        }
     };
     join_all(a_server_for_each_right().into_iter().map(without)).await;
 }
