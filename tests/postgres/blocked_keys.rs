@@ -152,19 +152,27 @@ async fn count_failures_on_a_hot_key(locks: &LockManager, calls: u32) -> usize {
     join_all((0..calls).map(call)).await.into_iter().filter(Result::is_err).count()
 }
 
+/// Starts a server that logs each wait for a slot that lasts for 80 of its 100 ms.
+async fn database_that_logs_waits() -> Database {
+    Database::start_with(&["log_lock_waits=on", "deadlock_timeout=80ms", "log_min_messages=log"]).await
+}
+
+/// Checks that the manager has waited for stuck keys about twice a second, after an initial burst.
+fn assert_that_waits_were_rare(db: &Database, began: Instant) {
+    let waits = db.server.log().matches("still waiting for").count() as u64;
+    let seconds = began.elapsed().as_secs();
+    assert!((1..=6 + 3 * seconds).contains(&waits), "{waits} waits in {seconds} s");
+}
+
 /// The hot key falls behind if the connection spends most of its time on the stuck keys. A busy host can cause that too,
 /// so the calls have a long `wait`, and the test counts the waits for stuck keys, which a busy host only makes rarer.
 async fn assert_that_stuck_keys_fail_no_call_for_a_hot_key(stuck_keys: usize) {
-    // The server logs each wait that lasts for 80 of its 100 ms.
-    let db =
-        Database::start_with(&["log_lock_waits=on", "deadlock_timeout=80ms", "log_min_messages=log"]).await;
+    let db = database_that_logs_waits().await;
     let locks = builder(&db.server.url()).response_timeout(Duration::from_secs(5)).connect().await.unwrap();
     block_keys(&db, stuck_keys).await;
     let began = Instant::now();
     assert_eq!(while_callers_retry(&locks, stuck_keys, count_failures_on_a_hot_key(&locks, 150)).await, 0);
-    let waits = db.server.log().matches("still waiting for").count() as u64;
-    let seconds = began.elapsed().as_secs();
-    assert!((1..=6 + 3 * seconds).contains(&waits), "{waits} waits in {seconds} s");
+    assert_that_waits_were_rare(&db, began);
 
     db.execute("SELECT pg_advisory_unlock_all()").await;
     locks.lock("stuck:1").wait(SOON).run(async {}).await.unwrap();
@@ -178,6 +186,29 @@ async fn a_stuck_key_with_a_caller_that_retries_fails_no_call_for_a_hot_key() {
 #[tokio::test]
 async fn many_stuck_keys_with_callers_that_retry_fail_no_call_for_a_hot_key() {
     assert_that_stuck_keys_fail_no_call_for_a_hot_key(64).await;
+}
+
+/// Callers with `once` read their key too, and so does a call that reports the holder.
+#[tokio::test]
+async fn a_read_of_a_stuck_key_causes_no_more_waits_for_it() {
+    let db = database_that_logs_waits().await;
+    let locks = builder(&db.server.url()).response_timeout(Duration::from_secs(1)).connect().await.unwrap();
+    block_keys(&db, 4).await;
+    let began = Instant::now();
+    let retry_and_read = async |n| {
+        let key = format!("stuck:{n}");
+        for _ in 0..6 {
+            // The read lines up behind the acquire, and runs when that has timed out.
+            let read = async {
+                sleep(Duration::from_millis(500)).await;
+                locks.inspect(&key).await
+            };
+            let (call, _) = tokio::join!(locks.lock(&key).run(async {}), read);
+            call.unwrap_err();
+        }
+    };
+    join_all((1..=4).map(retry_and_read)).await;
+    assert_that_waits_were_rare(&db, began);
 }
 
 /// Makes the commit of each grant take 5 ms, and stall while the fixture's connection holds the advisory lock 7.

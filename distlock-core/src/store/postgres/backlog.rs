@@ -160,7 +160,8 @@ impl Backlog {
 
     /// Records that the server has run an operation of the latest batch.
     pub(super) fn on_success(&mut self, operation: &Operation, now: Instant) {
-        if self.is_retrying() {
+        // A read takes no slot, so it also succeeds for a stuck key.
+        if self.is_retrying() && operation.owner.is_some() {
             self.turns.on_success(operation.key_id, now);
             // A busy key must not inherit the long delays of a stuck one.
             self.blocked_backoff = BLOCKED_BACKOFF;
