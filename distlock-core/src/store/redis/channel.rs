@@ -9,7 +9,10 @@ use std::{
 };
 
 use redis::{PushInfo, PushKind, RedisResult, ToRedisArgs, Value, aio::ConnectionLike, cmd};
-use tokio::sync::{Notify, OnceCell};
+use tokio::{
+    sync::{Notify, OnceCell},
+    task::unconstrained,
+};
 
 use super::{
     keys::{self, RedisKey},
@@ -83,8 +86,10 @@ impl Channel {
         if self.is_subscribed() {
             return Ok(());
         }
-        // Boxed, because only the first waiters of a connection get here.
-        let mut command = Box::pin(self.subscriptions.subscribe(connection, &self.trust, &self.name, key));
+        // Boxed, because only the first waiters of a connection get here. Unconstrained, because the first poll
+        // would queue nothing if the task has used up tokio's cooperative budget.
+        let mut command =
+            Box::pin(unconstrained(self.subscriptions.subscribe(connection, &self.trust, &self.name, key)));
         let first_poll = poll_fn(|cx| {
             // The first poll queues the command on the connection. A waiter on another thread must not send its
             // request before that, because a release drops the entry of a waiter that has no subscription.
@@ -224,4 +229,52 @@ async fn exists(connection: &mut (impl ConnectionLike + Send), key: &Key) -> Red
     both.cmd("EXISTS").arg(RedisKey::lock(key)).ignore_errors();
     let (_, exists): (RedisResult<Value>, RedisResult<bool>) = both.query_async(connection).await?;
     exists
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use redis::{Cmd, Pipeline, RedisFuture};
+    use tokio::{sync::mpsc, task::coop::consume_budget};
+
+    use super::*;
+
+    /// Queues each request on a tokio channel, as redis-rs does, and never responds.
+    struct SilentConnection(mpsc::Sender<()>);
+
+    impl SilentConnection {
+        async fn request<T>(&self) -> T {
+            self.0.send(()).await.unwrap();
+            pending().await
+        }
+    }
+
+    impl ConnectionLike for SilentConnection {
+        fn req_packed_command<'a>(&'a mut self, _: &'a Cmd) -> RedisFuture<'a, Value> {
+            Box::pin(self.request())
+        }
+
+        fn req_packed_commands<'a>(
+            &'a mut self,
+            _: &'a Pipeline,
+            _: usize,
+            _: usize,
+        ) -> RedisFuture<'a, Vec<Value>> {
+            Box::pin(self.request())
+        }
+
+        fn get_db(&self) -> i64 {
+            0
+        }
+    }
+
+    #[tokio::test]
+    async fn a_task_without_cooperative_budget_queues_its_subscription_at_the_first_poll() {
+        let (sender, mut queued) = mpsc::channel(1);
+        let channel = Channel::new("lock", Arc::default());
+        while consume_budget().now_or_never().is_some() {}
+        assert!(channel.subscribe(&mut SilentConnection(sender), "k").now_or_never().is_none());
+        assert!(channel.is_subscribed());
+        assert_eq!(queued.try_recv(), Ok(()));
+    }
 }
