@@ -16,8 +16,11 @@ const EXEMPT: [&str; 7] = [
     "store/resolver.rs",
 ];
 
+/// Stands for an import of `std::sync` itself, after which `sync::Mutex` looks like the hooked type.
+const WHOLE_MODULE: &str = "sync::{self}";
+
 fn lacks_hooks(name: &str) -> bool {
-    name.starts_with("Atomic") || matches!(name, "Mutex" | "RwLock" | "Condvar" | "mpsc" | "*")
+    name.starts_with("Atomic") || matches!(name, "Mutex" | "RwLock" | "Condvar" | "mpsc" | "*" | WHOLE_MODULE)
 }
 
 /// Returns the words of the path at the start of `tokens`, including all branches of a tree such as `a::{b, c::d}`.
@@ -35,6 +38,10 @@ fn words_of_path(tokens: &[TokenTree]) -> Vec<String> {
             }
             _ => break,
         }
+    }
+    let imports_itself = |pair: &[String]| pair == ["sync", "self"];
+    if words.last().is_some_and(|word| word == "sync") || words.windows(2).any(imports_itself) {
+        words.push(WHOLE_MODULE.to_owned());
     }
     words
 }
@@ -76,5 +83,8 @@ fn a_primitive_of_std_is_found_however_it_is_imported() {
     assert_eq!(found("struct A { b: std::sync::Mutex<u8> }"), ["Mutex"]);
     assert_eq!(found("use std::sync::atomic; fn a() { atomic::AtomicBool::new(true); }"), ["AtomicBool"]);
     assert_eq!(found("use std::sync::atomic::*;"), ["*"]);
+    for import in ["use std::sync;", "use std::{sync, time};", "use std::sync::{self, Arc};"] {
+        assert_eq!(found(import), [WHOLE_MODULE], "{import}");
+    }
     assert_eq!(found("use std::sync::atomic::Ordering; use crate::util::sync::{AtomicU8, Mutex};"), [""; 0]);
 }
