@@ -30,6 +30,11 @@ const FIRST_KEYS: Exemption = Exemption {
     sentence: "A waiting call with `keys` holds the keys that sort first.",
     lasts: 0,
 };
+const LATER_KEYS: Exemption = Exemption {
+    page: "waiting.md",
+    sentence: "a key that sorts later can also be busy for a few round trips.",
+    lasts: 0,
+};
 const WRITER_WAITS: Exemption =
     Exemption { page: "waiting.md", sentence: "Only a writer with `wait` holds back new readers.", lasts: 0 };
 const WRITER_LEFT: Exemption = Exemption {
@@ -59,8 +64,9 @@ const PERMIT_NOTICED_LATE: Exemption = Exemption {
 };
 
 /// All exemptions that the checks make.
-pub const EXEMPTIONS: [Exemption; 7] = [
+pub const EXEMPTIONS: [Exemption; 8] = [
     FIRST_KEYS,
+    LATER_KEYS,
     WRITER_WAITS,
     WRITER_LEFT,
     INHERITED_POSITION,
@@ -263,7 +269,8 @@ impl History {
         let mut reasons = at_once(&claims, self.usable_permits());
         // A call for all keys first requests them together, and holds the free ones until it has every reply.
         let lock_all = self.others(id, key).filter(|other| other.plan.asks == Asks::AllKeys);
-        reasons.extend(lock_all.map(|other| Span::at(other.started.at).extended(2 * self.in_flight())));
+        let requests = lock_all.map(|other| Span::at(other.started.at).extended(2 * self.in_flight()));
+        reasons.extend(requests.map(|span| span.extended(LATER_KEYS.lasts)));
         if call.plan.shared && call.may_wait() {
             reasons.extend(self.writers_ahead_of(id));
         }
