@@ -120,9 +120,15 @@ impl RunningCommand {
         self.signal_each(id_of(&self.child), Signal::KILL, false);
     }
 
-    /// Sends a signal to the listed processes, the command and its separate group, once to each process.
+    /// Sends a signal to the listed processes, the command and its groups, once to each process.
     fn broadcast(&self, mut processes: Vec<Pid>, signal: Signal, has_reached_group: bool) {
-        processes.extend(id_of(&self.child).filter(|command| !processes.contains(command)));
+        let has_reached_command = match self.descendants {
+            Descendants::Groups { own, .. } => kill_process_group(own, signal).is_ok(),
+            Descendants::Subreaper(_) | Descendants::Ps(_) => false,
+        };
+        processes.extend(
+            id_of(&self.child).filter(|command| !has_reached_command && !processes.contains(command)),
+        );
         // Unlike a list, this also reaches a process that is just being forked.
         if let Some(group) = self.separate_group {
             let _ = kill_process_group(group, signal);
@@ -144,7 +150,7 @@ impl RunningCommand {
         match self.descendants {
             Descendants::Subreaper(_) => self.reap_orphans(),
             // The group would never be empty otherwise.
-            Descendants::Group(_) => self.dismiss_witness(),
+            Descendants::Groups { .. } => self.dismiss_witness(),
             Descendants::Ps(_) => {}
         }
         !self.descendants.is_empty()

@@ -2,7 +2,7 @@
 //!
 //! It waits for the lock inside the caller's job, so Ctrl-Z suspends a waiter. It leaves the job when the command starts.
 
-use std::{ffi::OsString, iter, time::Duration};
+use std::{ffi::OsString, os::unix::net::UnixStream, time::Duration};
 
 use distlock_core::{LockGuard, LockManager, LostReason};
 use rustix::process::{Pid, Signal, getppid};
@@ -11,6 +11,7 @@ use tokio::time::{Instant, timeout};
 use super::{
     EXIT_TIMEOUT,
     acquire::{Acquired, acquire, not_acquired},
+    arguments,
     command::RunningCommand,
     events::{Event, Events},
     helper, inherited,
@@ -26,20 +27,23 @@ use crate::{
     server::{Servers, warn_about_namespace},
 };
 
-/// The holder's `main`. Its arguments are the descriptor of the link to the wrapper, and the wrapper's arguments. If
-/// SIGINT has ended the run, it ends this process.
+/// The holder's `main`. Its argument is the descriptor of the link to the wrapper. If SIGINT has ended the run, it ends
+/// this process.
 pub(super) fn main(mut args: impl Iterator<Item = OsString>) -> Result<u8, Failure> {
     let link = args.next().and_then(|number| inherited::descriptor(&number));
-    let cli = Cli::read(iter::once("distlock".into()).chain(args));
-    let (Some(link), Some(wrapper), Ok(Cli { servers, command: Command::Run(options) })) =
-        (link, getppid(), cli)
+    let link = UnixStream::from(link.ok_or_else(|| helper::misused(helper::HOLDER))?);
+    let command_line = arguments::receive(&link).map_err(|error| {
+        Failure::io(format!("`distlock run` ended before the command could start: {error}"))
+    })?;
+    let (Some(wrapper), Ok(Cli { servers, command: Command::Run(options) })) =
+        (getppid(), Cli::read(command_line.into_iter()))
     else {
         return Err(helper::misused(helper::HOLDER));
     };
     // The label shows the process ID that the caller knows.
     let servers = Servers::from_options(&servers)?.with_process_id(wrapper.as_raw_pid());
     let exit = block_on(async {
-        let mut events = Events::listen(link)
+        let mut events = Events::listen(link.into())
             .map_err(|error| Failure::io(format!("failed to install signal handlers: {error}")))?;
         run(&servers, &options, wrapper, &mut events).await
     })?;

@@ -5,7 +5,10 @@
 
 use std::{
     env, io,
-    os::{fd::AsRawFd, unix::process::ExitStatusExt},
+    os::{
+        fd::AsRawFd,
+        unix::{net::UnixStream, process::ExitStatusExt},
+    },
     process::ExitStatus,
     time::Duration,
 };
@@ -15,7 +18,7 @@ use rustix::process::{Pid, Signal, WaitOptions, kill_process, wait, waitpid};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    EXIT_TIMEOUT,
+    EXIT_TIMEOUT, arguments,
     descendants::{Descendants, Subreaper},
     helper,
     lease::POLL_INTERVAL,
@@ -72,19 +75,23 @@ async fn run_holder(mut subreaper: Option<&mut Subreaper>) -> io::Result<(ExitSt
 }
 
 fn spawn_holder() -> io::Result<(Pid, Link)> {
-    let (link, holder_end) = Link::pair()?;
+    let (socket, holder_end) = UnixStream::pair()?;
     let holder_end = helper::inheritable(holder_end)?;
     let mut command = helper::command(helper::HOLDER)?;
-    command.arg(holder_end.as_raw_fd().to_string()).args(env::args_os().skip(1));
+    command.arg(holder_end.as_raw_fd().to_string());
     closed_streams::close_on_exec();
-    Ok((Pid::from_child(&command.spawn()?), link))
+    let holder = Pid::from_child(&command.spawn()?);
+    drop(holder_end);
+    // This only fails if the holder has died, which its exit status reports.
+    let _ = arguments::send(&socket, env::args_os());
+    Ok((holder, Link::new(socket.into())?))
 }
 
 /// Kills the command and its descendants, and waits until they are gone.
 async fn kill_descendants(started: Started, subreaper: Option<Subreaper>) {
     let mut descendants = Descendants::of(started, subreaper);
-    if let Descendants::Group(_) = descendants {
-        // The command may have left its group.
+    if let Descendants::Groups { .. } = descendants {
+        // The command may have joined another group.
         let _ = kill_process(started.command, Signal::KILL);
     }
     let mut warn_at = Some(Instant::now() + EXIT_TIMEOUT);

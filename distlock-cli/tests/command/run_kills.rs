@@ -3,7 +3,10 @@
 use futures_util::future::join_all;
 use nix::sys::signal::Signal;
 
-use crate::scene::{Job, SHORT_TTL, Scene, Store};
+use crate::{
+    process::assert_can_unshare,
+    scene::{Job, SHORT_TTL, Scene, Store},
+};
 
 /// A script with steps in its own group, in another group, and in a daemon. Like Python's `subprocess`, it closes the
 /// descriptors that it has inherited, so on `file://` the steps do not keep the key themselves.
@@ -70,6 +73,50 @@ async fn killing_run_or_its_job_kills_every_step_and_then_frees_the_key() {
             scene.assert_freed(&format!("{store:?}, terminal: {has_terminal}, job: {is_whole_job}")).await;
         }
     }
+}
+
+/// Does what `pkill -9 -f scatters` does, but only to the processes of this test.
+#[tokio::test]
+async fn killing_the_processes_that_name_the_script_kills_every_step_and_then_frees_the_key() {
+    for (store, has_terminal) in SETTINGS {
+        let scene = Scene::new(store);
+        let _job = scatter(&scene, has_terminal, "--ttl 10m").await;
+        let mut matches = scene.distlock_processes();
+        matches.push(scene.started("script").await);
+        matches.retain(|process| process.command_line().contains("scatters"));
+        // The youngest go first, so that none of them has time to react to the death of its parent.
+        matches.iter().rev().for_each(|process| process.signal(Signal::SIGKILL));
+        scene.assert_freed(&format!("{store:?}, terminal: {has_terminal}")).await;
+    }
+}
+
+/// Runs a script in a PID namespace that has the `/proc` of another one. As on macOS, `distlock` cannot list descendants there.
+async fn start_without_process_list(scene: &Scene, script: &str) -> Job {
+    assert_can_unshare().await;
+    // The end of the namespace's first process would kill all others.
+    scene.write("first-process", &format!("{script}\nsleep 1h; true"));
+    scene.start_job(false, "unshare -Urpf first-process").await
+}
+
+#[tokio::test]
+async fn without_a_process_list_killing_run_kills_the_group_that_the_command_has_created() {
+    for command in ["sh -c 'step a; true'", "timeout 1h step a"] {
+        let scene = Scene::new(Store::Redis);
+        let script = format!("distlock run k --ttl 10m -- {command} & after a; kill -9 $!");
+        let _job = start_without_process_list(&scene, &script).await;
+        scene.started("a").await;
+        scene.assert_freed(command).await;
+    }
+}
+
+#[tokio::test]
+async fn without_a_process_list_the_group_of_a_killed_command_gets_sigterm_first() {
+    let scene = Scene::new(Store::Redis);
+    scene.write("cleans-up", "trap 'echo yes >cleaned; exit' TERM; step a & after a; kill -9 $PPID; wait");
+    let script = "distlock run k --ttl 10m --grace 1m -- timeout 1h cleans-up";
+    let _job = start_without_process_list(&scene, script).await;
+    assert_eq!(scene.line_of("cleaned").await, "yes");
+    scene.assert_freed("SIGTERM").await;
 }
 
 /// Kills each process of `distlock` in turn, each in a new run.
