@@ -216,6 +216,20 @@ impl Call<'_> {
         if is_rejected { Err(StoreError::shut_down()) } else { Ok(()) }
     }
 
+    /// Returns the call's guard, or releases it if a drain or a shutdown has begun during the acquire.
+    ///
+    /// A drain looks for guards, and a shutdown for leases, after it has set its phase. This reads the phase after both
+    /// exist. So either the call fails here, or the drain waits for it and the shutdown releases it.
+    pub(crate) fn admit_guard(&self, guard: LockGuard) -> Result<LockGuard, LockError> {
+        match self.admit() {
+            Ok(()) => Ok(guard),
+            Err(error) => {
+                guard.release_all_in_background();
+                Err(error.for_key(self.key.name()))
+            }
+        }
+    }
+
     /// Fails a call that has other waiters ahead of it with `Busy`, and queries the store for the holder to
     /// report.
     async fn fail_with_holder(&self) -> AttemptResult {
@@ -402,11 +416,6 @@ impl Call<'_> {
             return Ok(None);
         }
         self.keeper.track(&lease, granted.since.at);
-        // A shutdown that began in the meantime may have missed this lease.
-        if manager.has_reached(Phase::ShutDown) {
-            self.keeper.untrack(&lease);
-            return Err(StoreError::shut_down());
-        }
         // From here on, the lease is responsible for releasing this owner.
         owner.state = OwnerState::NEW;
         #[cfg(feature = "testing")]

@@ -49,10 +49,11 @@ pub(super) async fn play(call: Call, manager: LockManager) {
 pub(super) async fn shut_down(shutdown: Shutdown, manager: LockManager) {
     wait_for_event(shutdown.at_event).await;
     log::trace(|| "  the shutdown starts".to_owned());
-    history::with(|history| history.phase = Phase::ShuttingDown);
     if shutdown.drains {
+        history::with(|history| history.phase = Phase::Draining);
         manager.drain(GRACE_PERIOD).await;
     } else {
+        history::with(|history| history.phase = Phase::ShuttingDown);
         manager.shutdown().await;
     }
     log::trace(|| "  the first process exits".to_owned());
@@ -69,9 +70,9 @@ fn is_expected(error: &LockError, call: &Call, history: &History) -> bool {
         LockError::Busy { .. } => call.wait.is_some(),
         LockError::AlreadyDone { .. } => history.may_have_record,
         LockError::Store { source, .. } if source.kind() == StoreErrorKind::ShutDown => {
-            history.is_shutting_down(call)
+            history.may_reject(call)
         }
-        LockError::Lost { reason: LostReason::Shutdown, .. } => history.is_shutting_down(call),
+        LockError::Lost { reason: LostReason::Shutdown, .. } => history.may_cancel(call),
         _ => false,
     }
 }
@@ -135,8 +136,7 @@ async fn lead(call: &Call, request: LockRequest, terms: u64) -> Result<(), LockE
         });
         match end.await {
             TermEnd::Finished => history::with(|history| history.count("terms")),
-            TermEnd::Lost(LostReason::Shutdown)
-                if history::with(|history| history.is_shutting_down(call)) => {}
+            TermEnd::Lost(LostReason::Shutdown) if history::with(|history| history.may_cancel(call)) => {}
             end => log::violated(format!("the term of call {} ended with {end:?}", call.id)),
         }
     }

@@ -6,11 +6,12 @@ use std::{
     future::poll_fn,
     mem,
     task::{Poll, Waker},
+    time::Duration,
 };
 
 use super::{
     log,
-    plan::{Call, Form},
+    plan::{Call, Form, MAIN_KEY},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -28,8 +29,10 @@ pub(super) enum Stage {
 pub(super) enum Phase {
     #[default]
     Running,
+    /// A drain, including its shutdown. No program outlasts the grace period.
+    Draining,
+    /// A shutdown without a drain.
     ShuttingDown,
-    Exited,
 }
 
 #[derive(Default)]
@@ -40,6 +43,7 @@ pub(super) struct History {
     /// The calls start in round 1, and each later round ends the lingering functions.
     pub(super) round: u64,
     pub(super) phase: Phase,
+    has_exited: bool,
     /// Rises whenever a call changes its stage.
     pub(super) progress: u64,
     /// The tasks other than calls that the driver is waiting for.
@@ -52,7 +56,7 @@ pub(super) struct History {
     open: BTreeMap<usize, (Call, Stage)>,
     latest_tokens: BTreeMap<&'static str, u64>,
     has_ticked: bool,
-    /// Whether a writer has stopped waiting without getting its key.
+    /// Whether a writer has stopped waiting for the readers' key without getting it.
     has_writer_given_up: bool,
     counts: BTreeMap<&'static str, u64>,
     listeners: Vec<Waker>,
@@ -113,7 +117,8 @@ impl History {
 
     pub(super) fn on_returned(&mut self, call: &Call) {
         let was_waiting = matches!(self.open.remove(&call.id), Some((_, Stage::Acquiring)));
-        self.has_writer_given_up |= was_waiting && !call.is_shared;
+        let may_have_queued = call.wait != Some(Duration::ZERO) && call.keys.contains(&MAIN_KEY);
+        self.has_writer_given_up |= was_waiting && may_have_queued && !call.is_shared;
         self.progress += 1;
     }
 
@@ -146,14 +151,14 @@ impl History {
     pub(super) fn on_completed(&mut self, call: &Call) {
         self.count("completions");
         // "Recording work after a lost lease" in guarantees.md: a shutdown can prevent the record.
-        if !self.is_shutting_down(call) && mem::replace(&mut self.must_have_record, true) {
+        if !self.may_cancel(call) && mem::replace(&mut self.must_have_record, true) {
             log::violated(format!("call {} completed the work a second time", call.id));
         }
     }
 
     pub(super) fn on_exit(&mut self) {
         self.count("shutdowns");
-        self.phase = Phase::Exited;
+        self.has_exited = true;
         self.open.retain(|_, (call, _)| !call.is_in_first_process());
         self.progress += 1;
     }
@@ -163,8 +168,17 @@ impl History {
         !mem::replace(&mut self.has_ticked, true)
     }
 
-    pub(super) fn is_shutting_down(&self, call: &Call) -> bool {
+    pub(super) fn may_reject(&self, call: &Call) -> bool {
         call.is_in_first_process() && self.phase != Phase::Running
+    }
+
+    /// A drain cancels nothing, because it waits for every function that has started.
+    pub(super) fn may_cancel(&self, call: &Call) -> bool {
+        call.is_in_first_process() && self.phase == Phase::ShuttingDown
+    }
+
+    fn is_exiting(&self) -> bool {
+        self.phase != Phase::Running && !self.has_exited
     }
 
     pub(super) fn is_finished(&self) -> bool {
@@ -174,7 +188,7 @@ impl History {
     /// Whether everything that is left waits for an event.
     pub(super) fn needs_event(&self) -> bool {
         self.round > 0
-            && self.phase != Phase::ShuttingDown
+            && !self.is_exiting()
             && self.open.values().all(|(_, stage)| *stage == Stage::NotStarted)
     }
 
@@ -212,7 +226,7 @@ impl History {
     pub(super) fn describe_open(&self) -> String {
         let calls: Vec<_> =
             self.open.values().map(|(call, stage)| format!("call {} is {stage:?}", call.id)).collect();
-        let shutdown = (self.phase == Phase::ShuttingDown).then(|| "the shutdown is in progress".to_owned());
+        let shutdown = self.is_exiting().then(|| "the shutdown is in progress".to_owned());
         calls.into_iter().chain(shutdown).collect::<Vec<_>>().join(", ")
     }
 }

@@ -11,8 +11,8 @@ pub(super) const FIRST_PROCESS: [u64; 2] = [1, 2];
 /// The only runtime of the second process.
 pub(super) const SECOND_PROCESS: u64 = 3;
 
-/// The key of most calls.
-const MAIN_KEY: &str = "a";
+/// The key of most calls, and of all readers.
+pub(super) const MAIN_KEY: &str = "a";
 const OTHER_KEY: &str = "b";
 const SEMAPHORE_KEY: &str = "semaphore";
 pub(super) const KEYS: [&str; 3] = [MAIN_KEY, OTHER_KEY, SEMAPHORE_KEY];
