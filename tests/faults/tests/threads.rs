@@ -80,7 +80,8 @@ fn a_call_without_wait_does_not_panic_while_the_last_waiter_leaves() {
 }
 
 #[test]
-fn a_shutdown_releases_a_lease_that_is_starting() {
+fn a_call_that_starts_as_a_drain_ends_is_neither_cancelled_nor_left_locked() {
+    passes(Memory, 26, 154);
     race_is_absent(Memory, 26, 26);
 }
 
