@@ -36,6 +36,49 @@ async fn a_grant_that_arrives_after_a_shutdown_is_refused_and_released() {
     }
 }
 
+/// Returns a store in which an acquire of `slow` takes a day, and that of any other key a second.
+fn store_with_slow_acquires() -> AlteredStore {
+    AlteredStore::new(|operation, key| {
+        let seconds = match operation {
+            Operation::Acquire if key.name() == "slow" => 86_400,
+            Operation::Acquire => 1,
+            _ => 0,
+        };
+        async move {
+            sleep(Duration::from_secs(seconds)).await;
+            Ok(())
+        }
+    })
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_grant_that_arrives_during_a_drain_is_refused_and_released() {
+    let store = store_with_slow_acquires();
+    let locks = LockManager::builder().store(store.clone()).ttl(TTL).build().unwrap();
+    let _running = locks.lock("running").acquire().await.unwrap();
+    let call = tokio::spawn(locks.lock("k").at_least(TTL).acquire());
+    sleep(Duration::from_millis(500)).await;
+    let drain = tokio::spawn(async move { locks.drain(TTL).await });
+    let error = call.await.unwrap().expect_err("the manager is draining");
+    assert!(
+        matches!(&error, LockError::Store { source, .. } if source.kind() == StoreErrorKind::ShutDown),
+        "{error}"
+    );
+    sleep(Duration::from_secs(1)).await;
+    assert!(store.inspect(&Key::new("lock", "k").unwrap()).await.unwrap().is_none());
+    assert!(!drain.is_finished());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_shutdown_releases_a_late_key_of_a_call_whose_other_key_gets_no_response() {
+    let store = store_with_slow_acquires();
+    let locks = LockManager::builder().store(store.clone()).ttl(TTL).response_timeout(SOON).build().unwrap();
+    let _call = tokio::spawn(locks.lock_all(["k", "slow"]).acquire());
+    sleep(Duration::from_millis(500)).await;
+    locks.shutdown().await;
+    assert!(store.inspect(&Key::new("lock", "k").unwrap()).await.unwrap().is_none());
+}
+
 #[tokio::test]
 async fn a_waiter_that_gives_up_before_its_answer_leaves_the_wait_queue() {
     let server = RedisServer::start();

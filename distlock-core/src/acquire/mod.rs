@@ -134,10 +134,7 @@ impl Call<'_> {
             },
             wait => self.wait_until(wait.deadline(self.began)).await,
         };
-        match result {
-            Ok(lease) => Ok(LockGuard::new(lease, self.keeper.clone())),
-            Err(failure) => Err(self.error_for(failure)),
-        }
+        result.and_then(|lease| self.guard_for(lease)).map_err(|failure| self.error_for(failure))
     }
 
     fn error_for(&self, failure: AttemptError) -> LockError {
@@ -192,7 +189,7 @@ impl Call<'_> {
         let (mut promised, had_refused_contender) = (queue.turns.waiting(), queue.has_refused_contender());
         let key = self.key.clone().counting_free_permits(promised > 0 || had_refused_contender);
         let lease = Call { key: &key, ..*self }.acquire_now(Request::Plain).await?;
-        let (free_permits, guard) = (lease.free_permits, LockGuard::new(lease, self.keeper.clone()));
+        let (free_permits, guard) = (lease.free_permits, self.guard_for(lease)?);
         if had_refused_contender {
             // A contender that was handed a permit meanwhile takes it now. One that polls still needs a free one.
             tokio::task::yield_now().await;
@@ -216,18 +213,17 @@ impl Call<'_> {
         if is_rejected { Err(StoreError::shut_down()) } else { Ok(()) }
     }
 
-    /// Returns the call's guard, or releases it if a drain or a shutdown has begun during the acquire.
+    /// Creates the guard of a lease, or releases the lease if a drain or a shutdown has begun during the acquire.
     ///
     /// A drain looks for guards, and a shutdown for leases, after it has set its phase. This reads the phase after both
-    /// exist. So either the call fails here, or the drain waits for it and the shutdown releases it.
-    pub(crate) fn admit_guard(&self, guard: LockGuard) -> Result<LockGuard, LockError> {
-        match self.admit() {
-            Ok(()) => Ok(guard),
-            Err(error) => {
-                guard.release_all_in_background();
-                Err(error.for_key(self.key.name()))
-            }
+    /// exist. So either the call fails here, or the drain waits for the guard and the shutdown releases the lease.
+    fn guard_for(&self, lease: Arc<Lease>) -> Result<LockGuard, AttemptError> {
+        let guard = LockGuard::new(lease, self.keeper.clone());
+        if let Err(error) = self.admit() {
+            guard.release_all_in_background();
+            return Err(error.into());
         }
+        Ok(guard)
     }
 
     /// Fails a call that has other waiters ahead of it with `Busy`, and queries the store for the holder to

@@ -34,8 +34,8 @@ impl Call<'_> {
             && !self.options.fenced
             && self.keeper.wait_queues.find(self.key).is_none()
         {
-            match self.acquire_now(Request::UnlessDone).await {
-                Ok(lease) => return Ok(LockGuard::new(lease, self.keeper.clone()).with_combined_once_steps()),
+            match self.acquire_now(Request::UnlessDone).await.and_then(|lease| self.guard_for(lease)) {
+                Ok(guard) => return Ok(guard.with_combined_once_steps()),
                 Err(AttemptError::NotTried(None)) => {}
                 Err(AttemptError::Busy(_)) if wait != Wait::No => {}
                 Err(AttemptError::Failed(error)) if wait != Wait::No && error.is_transient() => {}

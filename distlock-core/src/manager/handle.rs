@@ -231,9 +231,9 @@ impl LockManager {
     ///
     /// New calls and waiting calls fail immediately with a [`LockError::Store`] of kind
     /// [`ShutDown`](crate::StoreErrorKind::ShutDown), and so does a call that is granted its key during the drain.
-    /// Nested calls from inside a running locked function are still allowed, because that function may need them
-    /// to finish. If another call is queued behind such a nested call, it fails when it reaches the front of the
-    /// queue.
+    /// Nested async calls in the task of a running locked function are still allowed, because that function may
+    /// need them to finish. If another call is queued behind such a nested call, it fails when it reaches the
+    /// front of the queue.
     ///
     /// # Cancel safety
     /// If you drop the future during the grace period, new calls are still rejected, and locked functions

@@ -706,14 +706,13 @@ impl LockRequest {
             reached_key: *now,
             campaign_errors,
         };
-        let guard = if self.options.has_several_keys {
-            Box::pin(call.acquire_all(self.all_keys()?)).await?
-        } else if self.options.once.is_some() {
-            Box::pin(call.acquire_unless_done()).await?
-        } else {
-            call.acquire(self.options.wait).await?
-        };
-        call.admit_guard(guard)
+        if self.options.has_several_keys {
+            return Box::pin(call.acquire_all(self.all_keys()?)).await;
+        }
+        if self.options.once.is_some() {
+            return Box::pin(call.acquire_unless_done()).await;
+        }
+        call.acquire(self.options.wait).await
     }
 
     /// Acquires the lock like [`acquire`](Self::acquire), but blocks the current thread.
