@@ -123,7 +123,7 @@ impl RunningCommand {
     /// Sends a signal to the listed processes, the command and its groups, once to each process.
     fn broadcast(&self, mut processes: Vec<Pid>, signal: Signal, has_reached_group: bool) {
         let has_reached_command = match self.descendants {
-            Descendants::Groups { own, .. } => kill_process_group(own, signal).is_ok(),
+            Descendants::Groups { own, .. } => own.is_some_and(|own| kill_process_group(own, signal).is_ok()),
             Descendants::Subreaper(_) | Descendants::Ps(_) => false,
         };
         processes.extend(
