@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use distlock::{Acquired, Key, LockGuard, LockManager, LockRequest, OwnerToken};
 use futures_util::future::{join_all, try_join_all};
+use tokio::task::JoinSet;
 
-use super::{LONG, TIMEOUT, await_waiters, fixture::Fixture};
+use super::{LONG, TIMEOUT, await_waiters, between_arrivals, fixture::Fixture};
 
 const PERMITS: usize = 300;
 
@@ -84,17 +85,18 @@ async fn a_released_permit_goes_to_the_first_waiter_whose_limit_includes_it(stor
     assert_eq!(extra.permit(), PERMITS);
 
     await_waiters(&one, "provider", 0).await;
-    let mut waiters = Vec::new();
-    for (position, limit) in (1..).zip([5, 100, PERMITS, PERMITS, PERMITS]) {
-        waiters.push(tokio::spawn(semaphore(&store.manager("waiter").await, limit).wait_forever().acquire()));
-        await_waiters(&one, "provider", position).await;
+    let mut waiters = JoinSet::new();
+    for (waiter, limit) in (0..).zip([5, 100, PERMITS, PERMITS, PERMITS]) {
+        let request = semaphore(&store.manager("waiter").await, limit).wait_forever();
+        waiters.spawn(async move { (waiter, request.acquire().await.unwrap()) });
+        await_waiters(&one, "provider", waiter + 1).await;
+        between_arrivals().await;
     }
     extra.release().await.unwrap();
-    // A waiter that is served out of turn keeps its permit, so the one whose turn it is never gets any.
     for (permit, waiter) in [(299, 2), (70, 1), (30, 3), (2, 0), (256, 4)] {
         guards[permit].take().unwrap().release().await.unwrap();
-        let guard = (&mut waiters[waiter]).await.unwrap().unwrap();
-        assert_eq!(guard.permit(), permit);
+        let (served, guard) = waiters.join_next().await.unwrap().unwrap();
+        assert_eq!((served, guard.permit()), (waiter, permit));
         guards[permit] = Some(guard);
     }
 }

@@ -61,6 +61,12 @@ async fn await_waiters(locks: &LockManager, key: &str, count: u64) {
     eventually(TIMEOUT, async || waiters().await == count).await;
 }
 
+/// Separates two waiters whose order a test checks. A store calculates an arrival from the waiter's latest request, so the
+/// order is only defined for arrivals that are further apart than that request's latency.
+async fn between_arrivals() {
+    tokio::time::sleep(Duration::from_secs(1)).await;
+}
+
 /// Returns the label of the key's holder, or `None` if the key is free.
 async fn holder_of(locks: &LockManager, key: &str) -> Option<String> {
     locks.inspect(key).await.unwrap().map(|holder| holder.label.expect("a label"))

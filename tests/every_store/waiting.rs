@@ -8,7 +8,7 @@ use std::{
 use distlock::LockError;
 use tokio::{task::JoinSet, time::sleep};
 
-use super::{TIMEOUT, await_waiters, fixture::Fixture, holder_of};
+use super::{TIMEOUT, await_waiters, between_arrivals, fixture::Fixture, holder_of};
 
 on_every_store!(only_one_call_runs_at_a_time);
 async fn only_one_call_runs_at_a_time(store: Fixture) {
@@ -56,6 +56,7 @@ async fn waiters_of_different_managers_run_in_arrival_order(store: Fixture) {
             locks.lock("order").wait_forever().run(async move { order.lock().unwrap().push(position) }),
         );
         await_waiters(&holder, "order", position).await;
+        between_arrivals().await;
     }
     guard.release().await.unwrap();
     for result in waiters.join_all().await {
