@@ -84,6 +84,11 @@ async fn without_the_row_lock_the_soak_finds_stale_writes_and_repeated_jobs() {
     let check: String = soak.server.value("SELECT pg_get_functiondef('distlock.check'::regproc)").await;
     assert_eq!(check.matches("FOR KEY SHARE;").count(), 1, "{check}");
     soak.server.execute(&check.replace("FOR KEY SHARE;", ";")).await;
+    // Without the row lock, a lease can also end between the check and the insert of `distlock.done`. That function
+    // would report the missing record as a second call, and the worker would panic.
+    let done: String = soak.server.value("SELECT pg_get_functiondef('distlock.done'::regproc)").await;
+    assert_eq!(done.matches("AND NOT FOUND THEN").count(), 1, "{done}");
+    soak.server.execute(&done.replace("AND NOT FOUND THEN", "AND false THEN")).await;
     let start = Instant::now();
     loop {
         soak.run_round().await;
