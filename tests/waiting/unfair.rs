@@ -207,9 +207,11 @@ fn a_release_that_moves_to_another_runtime_during_the_yield_does_not_pass_the_le
     first.block_on(async { in_time(SOON, next).await.unwrap().release().await.unwrap() });
 }
 
-/// Runs 100 unfair calls on a free key, and returns how many scripts that took. Each release is a script.
+/// Runs 100 unfair calls on a free key, and returns how many scripts that took. Each release is a script, or the
+/// compare-and-delete command that replaces it on newer servers.
 async fn scripts_of_a_crowd(server: &RedisServer, locks: &LockManager, body_awaits: bool) -> u64 {
-    let before = scripts(server).await;
+    let count = async || scripts(server).await + server.calls(&["delex", "delifeq"]).await;
+    let before = count().await;
     let body = move || async move {
         if body_awaits {
             tokio::task::yield_now().await;
@@ -217,7 +219,7 @@ async fn scripts_of_a_crowd(server: &RedisServer, locks: &LockManager, body_awai
     };
     let tasks: JoinSet<_> = (0..100).map(|_| request(locks).fair(false).wait_forever().run(body())).collect();
     assert!(in_time(SOON * 4, tasks.join_all()).await.iter().all(Result::is_ok));
-    scripts(server).await - before
+    count().await - before
 }
 
 #[tokio::test]
