@@ -197,7 +197,8 @@ async fn a_name_that_has_moved_is_followed() {
         });
         let url = format!("redis://{name}:{}", new.port());
         let locks_on = async |server: &RedisServer| {
-            let locks = lazy(&url);
+            // What counts as a slow lookup depends on `connect_timeout`, and a busy host must not make the fast one slow.
+            let locks = if delay.is_zero() { patient().url(&url).build().unwrap() } else { lazy(&url) };
             let guard = locks.lock("k").wait(LONG).acquire().await.unwrap();
             let is_there = server.has("lock:k").await;
             guard.release().await.unwrap();

@@ -192,7 +192,7 @@ async fn many_stuck_keys_with_callers_that_retry_fail_no_call_for_a_hot_key() {
 #[tokio::test]
 async fn a_read_of_a_stuck_key_causes_no_more_waits_for_it() {
     let db = database_that_logs_waits().await;
-    let locks = builder(&db.server.url()).response_timeout(Duration::from_secs(1)).connect().await.unwrap();
+    let locks = builder(&db.server.url()).response_timeout(Duration::from_secs(1)).build().unwrap();
     block_keys(&db, 4).await;
     let began = Instant::now();
     let retry_and_read = async |n| {

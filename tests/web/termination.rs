@@ -92,11 +92,7 @@ async fn actix_orders_ends_without_cutting_a_request() {
 /// Kubernetes kills a process this long after SIGTERM, by default.
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
 
-async fn exits_while_a_client_stalls(name: &str, path: &str) {
-    let server = RedisServer::start();
-    let mut command = example(name);
-    command.env("WEBHOOK_TOKEN", "secret");
-    let mut api = Api::spawn(command, &server);
+async fn exits_while_a_client_stalls(name: &str, path: &str, mut api: Api) {
     let mut client = TcpStream::connect(api.address.trim_start_matches("http://")).await.unwrap();
     let head = format!(
         "POST {path} HTTP/1.1\r\nhost: shop\r\nauthorization: Bearer token-7\r\nidempotency-key: a\r\n\
@@ -124,5 +120,12 @@ async fn the_examples_exit_while_a_client_stalls() {
         ("actix_payments", "/payments"),
         ("webhook_receiver", "/webhooks"),
     ];
-    join_all(examples.map(|(name, path)| exits_while_a_client_stalls(name, path))).await;
+    // Starting a process blocks this thread, so all start before any connection can time out.
+    let server = RedisServer::start();
+    let started = examples.map(|(name, path)| {
+        let mut command = example(name);
+        command.env("WEBHOOK_TOKEN", "secret");
+        (name, path, Api::spawn(command, &server))
+    });
+    join_all(started.map(|(name, path, api)| exits_while_a_client_stalls(name, path, api))).await;
 }

@@ -74,7 +74,10 @@ impl Scene {
     }
 
     fn url(&self) -> String {
-        self.server.as_ref().map_or_else(|| crate::file::url(&self.directory), RedisServer::url)
+        // No scene is about a slow server, and a busy host can exceed the default timeouts.
+        let patient =
+            |server: &RedisServer| format!("{}?response_timeout=20s&connect_timeout=20s", server.url());
+        self.server.as_ref().map_or_else(|| crate::file::url(&self.directory), patient)
     }
 
     fn marker(&self) -> String {

@@ -38,7 +38,11 @@ async fn lead(locks: LockManager, name: &str) -> Result<(), LockError> {
 async fn start_job(locks: LockManager, name: String) {
     let guard = locks.lock(format!("job:{name}")).acquire().await.unwrap();
     tokio::spawn(async move {
-        while locks.lock("probe").try_acquire().await.is_ok() {
+        let is_drained = |error| match error {
+            LockError::Store { source, .. } => source.kind() == distlock::StoreErrorKind::ShutDown,
+            _ => false,
+        };
+        while !locks.lock("probe").try_acquire().await.is_err_and(is_drained) {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         println!("{name} finished its job; held: {}", guard.is_held());
@@ -60,7 +64,7 @@ async fn run_instance(name: &str) {
 fn start(server: &RedisServer, name: &str) -> Instance {
     let mut command = Command::new(env::current_exe().unwrap());
     command.args(["--exact", TEST, "--nocapture"]).env(INSTANCE, name);
-    command.env("DISTLOCK_URL", format!("{}?ttl=10m", server.url()));
+    command.env("DISTLOCK_URL", format!("{}?ttl=10m&response_timeout=20s&connect_timeout=20s", server.url()));
     Instance::start(&mut command, &server.directory().join("all.log"))
 }
 
