@@ -347,7 +347,7 @@ impl Call<'_> {
         grant: Option<Arc<Grant>>,
     ) -> AttemptResult {
         let GrantTerms { since: sent, lasts: ttl, .. } = *granted;
-        if let Some(lease) = self.begin_lease(owner, granted, grant)? {
+        if let Some(lease) = self.begin_lease(owner, granted, grant) {
             return Ok(lease);
         }
         // The store may still have the lease. Mark the owner as in doubt, so that a retry renews its grant.
@@ -377,11 +377,11 @@ impl Call<'_> {
         }
         let store = &self.keeper.manager.store;
         if hand_over.claim_within.is_none() && !store.confirms_before_use() {
-            return self.begin_lease(owner, &hand_over, None);
+            return Ok(self.begin_lease(owner, &hand_over, None));
         }
         let key = self.key.at_permit(hand_over.permit);
         match store.confirm_hand_over(&key, &owner.token, self.options.ttl).await {
-            Ok(true) => self.begin_lease(owner, &self.renewed(hand_over, false, now), None),
+            Ok(true) => Ok(self.begin_lease(owner, &self.renewed(hand_over, false, now), None)),
             // The next attempt grants the owner the key if it still has it.
             Ok(false) => Ok(None),
             Err(error) if error.is_transient() => Ok(None),
@@ -396,7 +396,7 @@ impl Call<'_> {
         owner: &mut Owner,
         granted: &GrantTerms,
         grant: Option<Arc<Grant>>,
-    ) -> Result<Option<Arc<Lease>>, StoreError> {
+    ) -> Option<Arc<Lease>> {
         let (manager, now) = (&self.keeper.manager, Moment::now());
         // An in-doubt owner's fencing token may have been issued for an earlier request, so it cannot be used
         // to measure drift.
@@ -409,13 +409,13 @@ impl Call<'_> {
         }
         let lease = Lease::new(self.key, self.options, owner, granted, grant, drift, now);
         if lease.status(now).is_err() {
-            return Ok(None);
+            return None;
         }
         self.keeper.track(&lease, granted.since.at);
         // From here on, the lease is responsible for releasing this owner.
         owner.state = OwnerState::NEW;
         #[cfg(feature = "testing")]
         manager.test_leases.add(&lease);
-        Ok(Some(lease))
+        Some(lease)
     }
 }
