@@ -47,7 +47,7 @@ fn every_mistake_gets_its_message() {
 fn messages(file: &str) -> String {
     let libraries = RUSTC.windows(2).filter(|argument| {
         argument[0] == "-L"
-            || ["axum=", "distlock=", "tokio="].iter().any(|name| argument[1].starts_with(name))
+            || ["async_trait=", "axum=", "distlock=", "tokio="].iter().any(|name| argument[1].starts_with(name))
     });
     let output = Command::new(RUSTC[0])
         .args(["--edition=2024", "--crate-type=lib", "--emit=metadata", "--diagnostic-width=140"])

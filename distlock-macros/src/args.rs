@@ -13,7 +13,7 @@ use syn::{
 use crate::{bindings::Bindings, suggest::did_you_mean};
 
 /// An example of each argument, for error messages. This is also the list of valid argument names.
-const EXAMPLES: [&str; 26] = [
+const EXAMPLES: [&str; 27] = [
     "key = \"order:{order_id}\"",
     "keys = [\"account:{from}\", \"account:{to}\"]",
     "ttl = 30",
@@ -21,6 +21,7 @@ const EXAMPLES: [&str; 26] = [
     "renew = false",
     "max_hold = \"5m\"",
     "at_least = \"10s\"",
+    "respond",
     "detach",
     "once = \"24h\"",
     "done_if = Option::is_some",
@@ -134,7 +135,7 @@ impl Args {
         if self.get(&text).is_some() {
             return Err(error(format!("duplicate argument `{text}`; remove one of them")));
         }
-        let value = if matches!(&*text, "detach" | "fenced" | "recompute" | "replay" | "shared")
+        let value = if matches!(&*text, "detach" | "fenced" | "recompute" | "replay" | "respond" | "shared")
             && !input.peek(Token![=])
         {
             parse_quote_spanned!(name.span()=> true)

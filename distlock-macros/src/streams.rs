@@ -1,9 +1,11 @@
-//! Rejects functions that return a stream, because the stream would be consumed after the lock is released.
+//! Rejects functions that return a stream or accept a WebSocket, because either would run after the lock is released.
 
 use syn::{
-    Error, Path, Result, Signature, TraitBound, TypePath,
+    Error, FnArg, Path, Result, Signature, TraitBound, TypePath,
     visit::{self, Visit},
 };
+
+use crate::bindings::mentions;
 
 /// Checks that the return type contains no stream. The check is syntactic, so a type alias bypasses it.
 ///
@@ -16,6 +18,21 @@ pub(crate) fn reject(signature: &Signature) -> Result<()> {
          the lock is released; lock the function that consumes it instead; if consuming it needs \
          no lock, return a type alias: `type Items = BoxStream<..>`";
     find.0.map_or(Ok(()), |path| Err(Error::new_spanned(path, message)))
+}
+
+/// Checks that a handler with `respond` does not take axum's `WebSocketUpgrade`.
+///
+/// # Errors
+/// Reports the first such argument.
+pub(crate) fn reject_web_socket(signature: &Signature) -> Result<()> {
+    let upgrade = signature.inputs.iter().find_map(|input| match input {
+        FnArg::Typed(input) if mentions(&input.ty, "WebSocketUpgrade") => Some(&input.ty),
+        _ => None,
+    });
+    let message = "a handler with `respond` cannot take a `WebSocketUpgrade`, because the socket would run \
+         after the lock is released; acquire a guard in the handler and move it into `on_upgrade`, as in \
+         \"Streams and WebSockets\" in `distlock::guide::locks`";
+    upgrade.map_or(Ok(()), |ty| Err(Error::new_spanned(ty, message)))
 }
 
 /// A visitor that records the first stream type.

@@ -49,7 +49,7 @@ const ITEMS: [&str; 14] = [
 /// Identifiers and literals that are meaningful in arguments or items, and near misses.
 const WORDS: &str = r#"
     key ttl wait renew fair max_hold at_least on_busy on_error on_lost fenced guard locks crate detach once done_if on_done
-    skip log cancel finish forever self Self async fn move mut ref pub const unsafe extern impl dyn where trait
+    respond skip log cancel finish forever self Self async fn move mut ref pub const unsafe extern impl dyn where trait
     struct default Box pin Future Result _ r#type 30 0 1.5 18446744073709551616 'c' b"x" 'static true
     "10s" "5" "{a}" "{" "{a}{b}" "{:?}" "{a:" "\u{e9}{\n}" "{((a}" "99999999999d"
 "#;

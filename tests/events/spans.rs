@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use distlock::{LockError, LockManager, distributed_lock};
+use futures_util::future::BoxFuture;
 use tokio::time::{sleep, timeout};
 use tracing::{Instrument, info_span};
 
@@ -95,6 +96,49 @@ fn an_instrument_below_the_attribute_has_the_wait_in_its_span_and_one_above_has_
     assert_eq!(waits[0].parent.as_deref(), Some("instrumented_below"));
     assert_eq!(waits[1].parent, None);
     assert_eq!(recorder.spans("instrumented_above")[0].parent.as_deref(), Some("distlock.hold"));
+}
+
+#[async_trait::async_trait]
+trait Orders {
+    async fn in_async_trait(&self, id: u64) -> Result<(), LockError>;
+}
+
+#[async_trait::async_trait]
+impl Orders for LockManager {
+    #[distributed_lock(key = "order:{id}", locks = self)]
+    #[tracing::instrument(skip(self), err)]
+    async fn in_async_trait(&self, id: u64) -> Result<(), LockError> {
+        tracing::info!(id, "shipping");
+        Ok(())
+    }
+}
+
+#[distributed_lock(key = "order:{id}", locks = locks)]
+#[tracing::instrument(skip(locks))]
+fn opaque_future(locks: &LockManager, id: u64) -> impl Future<Output = Result<(), LockError>> {
+    async move { Ok(()) }
+}
+
+#[distributed_lock(key = "order:{id}", locks = locks)]
+#[tracing::instrument(skip(locks), err)]
+fn boxed_future(locks: &LockManager, id: u64) -> BoxFuture<'static, Result<(), LockError>> {
+    Box::pin(async move { Ok(()) })
+}
+
+#[test]
+fn an_instrument_below_the_attribute_covers_the_future_that_a_function_returns() {
+    let (recorder, _guard) = Recorder::start();
+    run_paused(async {
+        let locks = LockManager::in_memory();
+        locks.in_async_trait(7).await.unwrap();
+        opaque_future(&locks, 7).await.unwrap();
+        boxed_future(&locks, 7).await.unwrap();
+    });
+    for name in ["distlock.acquire", "distlock.hold"] {
+        let spans = recorder.spans(name);
+        let parents: Vec<_> = spans.iter().map(|span| span.parent.as_deref()).collect();
+        assert_eq!(parents, ["in_async_trait", "opaque_future", "boxed_future"].map(Some), "{name}");
+    }
 }
 
 #[distributed_lock(key = "detached", detach, locks = locks)]

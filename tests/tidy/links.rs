@@ -9,7 +9,7 @@ use std::{
 use crate::{INDEX, manual, none, root, text};
 
 /// The pages outside the manual whose links are checked.
-const OTHER_PAGES: [&str; 9] = [
+const OTHER_PAGES: [&str; 10] = [
     INDEX,
     "examples/README.md",
     "README.md",
@@ -19,6 +19,7 @@ const OTHER_PAGES: [&str; 9] = [
     "SECURITY.md",
     "UPGRADING.md",
     "distlock-cli/README.md",
+    "distlock-macros/attribute.md",
 ];
 
 /// The definitions that replace those of the pages in rustdoc.

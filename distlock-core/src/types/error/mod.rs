@@ -149,6 +149,9 @@ pub enum LockError {
     ///
     /// This usually means that a locked function calls another locked function with the same key. Move the
     /// inner function's code into an unlocked function, and call that from both.
+    ///
+    /// It also happens if an attribute such as `#[cached]` or `#[server]` is above `#[distributed_lock]`, and
+    /// copies the lock to both a wrapper and an inner function. Put `#[distributed_lock]` first.
     #[non_exhaustive]
     Reentrant {
         /// The key.

@@ -44,3 +44,10 @@ pub fn boxed(first: u64) -> Pin<Box<dyn Future<Output = Result<u64, String>> + S
         return Ok(first);
     });
 }
+
+/// Responds to lock errors.
+#[distributed_lock(key = "lints:{first}", respond, once = "1h", on_done = |_| return "done")]
+pub async fn responding(first: u64) -> impl axum::response::IntoResponse {
+    tokio::task::yield_now().await;
+    return "saved";
+}

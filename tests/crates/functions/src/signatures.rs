@@ -239,3 +239,10 @@ pub async fn label(label: String) -> String {
     tokio::task::yield_now().await;
     label
 }
+
+/// Only the key uses the argument, so the future is `Send` although the argument is not.
+#[allow(clippy::needless_pass_by_value, reason = "an owned argument is what this function tests")]
+#[distributed_lock(key = "pair:{pair.0}")]
+pub fn partly_captured(pair: (u64, Rc<u8>)) -> impl Future<Output = Answer<()>> + Send {
+    async move { Ok(()) }
+}
