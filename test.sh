@@ -454,7 +454,8 @@ long() {
     mkdir -p target/long
     for part in ${*:-$parts}; do
         case $part in
-            advisories | compiler | docsrs | install | msrv | package | portable | semver | targets | windows) ;;
+            advisories | compiler | docsrs | msrv | package | portable | semver | targets | windows) ;;
+            install) install_redis ;;
             *) install_servers ;;
         esac
         # Bash ignores `set -e` to the left of `||`, so a part would only fail if its last command did.

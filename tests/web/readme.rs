@@ -67,16 +67,10 @@ async fn two_requests_get_the_statuses_shown_with_and_without_a_server() {
     }
 }
 
-#[tokio::test]
-async fn redis_receives_the_two_commands_shown() {
-    let server = RedisServer::start();
-    let program = Program::start(Some(server.url())).await;
+/// Sends the README's request, and returns the commands that Redis receives for its key.
+async fn commands_of_a_request(server: &RedisServer, program: &Program) -> Vec<String> {
     let monitor = redis::Client::open(server.url()).unwrap().get_async_monitor().await.unwrap();
-
-    let sent_at = Instant::now();
     assert_eq!(program.curl(block(1).lines().next().unwrap()).await, "HTTP/1.1 200 OK");
-    // As the README says, a longer hold gets another release script. A busy host can cause that.
-    let may_be_long_hold = sent_at.elapsed() > Duration::from_secs(1);
     server.command::<()>(&["ECHO", "the end"]).await;
 
     // MONITOR prints `<time> [<database> <client>] "SET" "lock:order:42" ..`, and `lua` as the client of a script's commands.
@@ -84,7 +78,31 @@ async fn redis_receives_the_two_commands_shown() {
         monitor.into_on_message::<String>().take_while(|line| std::future::ready(!line.contains("the end")));
     let lines: Vec<_> = in_time(PATIENCE, lines.collect()).await;
     let sent = lines.iter().filter(|line| line.contains("order:42") && !line.contains(" lua] "));
-    let sent: Vec<_> = sent.map(|line| line.split_once("] ").unwrap().1).collect();
+    sent.map(|line| line.split_once("] ").unwrap().1.to_owned()).collect()
+}
+
+#[tokio::test]
+async fn after_contention_requests_read_the_holder_only_for_a_while() {
+    let server = RedisServer::start();
+    let program = Program::start(Some(server.url())).await;
+    let line = block(1).lines().next().unwrap();
+    let locks = distlock::LockManager::connect(server.url()).await.unwrap();
+    let held = locks.lock("order:42").acquire().await.unwrap();
+    assert_eq!(program.curl(line).await, "HTTP/1.1 409 Conflict");
+    held.release().await.unwrap();
+
+    assert_eq!(commands_of_a_request(&server, &program).await.len(), 4);
+    eventually(PATIENCE, || async { commands_of_a_request(&server, &program).await.len() == 2 }).await;
+}
+
+#[tokio::test]
+async fn redis_receives_the_two_commands_shown() {
+    let server = RedisServer::start();
+    let program = Program::start(Some(server.url())).await;
+    let sent_at = Instant::now();
+    let sent = commands_of_a_request(&server, &program).await;
+    // As the README says, a longer hold gets another release script. A busy host can cause that.
+    let may_be_long_hold = sent_at.elapsed() > Duration::from_secs(1);
 
     let token = sent[0].split('"').nth(5).unwrap();
     let script = include_str!("../../distlock-core/src/store/redis/lua/release.lua");
