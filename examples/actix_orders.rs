@@ -38,16 +38,19 @@ struct Refund {
 }
 
 /// While an order is being fulfilled, a second request for it gets 409 with `Retry-After`.
-#[distributed_lock(key = "order:{order_id}", ttl = 30, locks = shop.locks)]
+///
+/// With `detach`, the order stays locked until the write has finished, even if the client disconnects.
+/// Otherwise a retry could start while the write is still in flight, and repeat it.
+#[distributed_lock(key = "order:{order_id}", ttl = 30, detach, max_hold = "1m", locks = shop.locks)]
 async fn fulfil(shop: Data<Shop>, order_id: Path<u64>) -> Result<Json<Receipt>, LockError> {
-    tokio::time::sleep(shop.work).await;
+    tokio::time::sleep(shop.work).await; // Simulates a database write.
     Ok(Json(Receipt { order_id: *order_id, status: "fulfilled" }))
 }
 
 /// Takes the same lock as `fulfil`, with the key from the JSON body. Waits up to 5 s if the lock is held.
-#[distributed_lock(key = "order:{refund.order_id}", ttl = 30, wait = "5s", locks = shop.locks)]
+#[distributed_lock(key = "order:{refund.order_id}", wait = "5s", detach, max_hold = "1m", locks = shop.locks)]
 async fn refund(shop: Data<Shop>, refund: Json<Refund>) -> Result<Json<Receipt>, LockError> {
-    tokio::time::sleep(shop.work).await;
+    tokio::time::sleep(shop.work).await; // Simulates a database write.
     Ok(Json(Receipt {
         order_id: refund.order_id,
         status: if refund.cents > 0 { "refunded" } else { "nothing to do" },
@@ -67,9 +70,6 @@ async fn main() -> Result<(), Box<dyn Error>> {
             .route("/orders/{id}/fulfil", post().to(fulfil))
             .route("/refunds", post().to(refund))
     })
-    // Cancel a handler when its client disconnects, which releases its lock. By default, the handler would
-    // run to completion.
-    .h1_allow_half_closed(false)
     // After SIGTERM, give in-flight requests 15 s to finish. With the default of 30 s, Kubernetes could kill
     // the process before `drain`.
     .shutdown_timeout(15)

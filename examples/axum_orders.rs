@@ -40,16 +40,19 @@ struct Refund {
 }
 
 /// While an order is being fulfilled, a second request for it gets 409 with `Retry-After`.
-#[distributed_lock(key = "order:{order_id}", ttl = 30, locks = app.locks)]
+///
+/// With `detach`, the order stays locked until the write has finished, even if the client disconnects.
+/// Otherwise a retry could start while the write is still in flight, and repeat it.
+#[distributed_lock(key = "order:{order_id}", ttl = 30, detach, max_hold = "1m", locks = app.locks)]
 async fn fulfil(State(app): State<App>, Path(order_id): Path<u64>) -> Result<Json<Receipt>, LockError> {
-    tokio::time::sleep(app.work).await;
+    tokio::time::sleep(app.work).await; // Simulates a database write.
     Ok(Json(Receipt { order_id, status: "fulfilled" }))
 }
 
 /// Takes the same lock as `fulfil`, with the key from the JSON body. Waits up to 5 s if the lock is held.
-#[distributed_lock(key = "order:{refund.order_id}", ttl = 30, wait = "5s", locks = app.locks)]
+#[distributed_lock(key = "order:{refund.order_id}", wait = "5s", detach, max_hold = "1m", locks = app.locks)]
 async fn refund(State(app): State<App>, Json(refund): Json<Refund>) -> Result<Json<Receipt>, LockError> {
-    tokio::time::sleep(app.work).await;
+    tokio::time::sleep(app.work).await; // Simulates a database write.
     Ok(Json(Receipt {
         order_id: refund.order_id,
         status: if refund.cents > 0 { "refunded" } else { "nothing to do" },

@@ -2,11 +2,13 @@
 
 mod actix;
 mod axum;
+mod disconnects;
 mod examples;
 mod idempotency;
 #[cfg(feature = "tower")]
 mod layer;
 mod readme;
+mod respond;
 mod shop;
 mod streams;
 #[cfg(unix)]

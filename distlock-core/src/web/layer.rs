@@ -61,6 +61,10 @@ type OnError<T, E> = dyn Fn(LockError) -> Result<T, E> + Send + Sync;
 /// When a client disconnects, the server drops the request's future. A waiting request leaves the queue. A
 /// running request is cancelled at its current await, and the lock is released in the background. With
 /// HTTP/1, how soon the server notices a disconnect depends on the server's configuration.
+///
+/// **Do not rely on this layer alone for a handler that writes.** An in-flight write can finish after the
+/// lock is released, so the client's retry can repeat the write. Move the lock to a function with `detach`,
+/// as "Handlers that write" in `distlock::guide::locks` shows.
 #[doc(alias = "middleware")]
 #[must_use = "a layer does nothing unless it is applied to a service"]
 pub struct LockLayer<R, T, E> {

@@ -30,16 +30,19 @@ struct App {
 }
 
 /// A concurrent request for the same order gets 409.
-#[distributed_lock(key = "order:{order_id}", ttl = 30, locks = app.locks)]
+///
+/// With `detach`, the order stays locked until the write has finished, even if the client disconnects.
+/// Otherwise a retry could start while the write is still in flight, and repeat it.
+#[distributed_lock(key = "order:{order_id}", ttl = 30, detach, max_hold = "1m", locks = app.locks)]
 async fn fulfil(State(app): State<App>, Path(order_id): Path<u64>) -> Result<String, LockError> {
-    tokio::time::sleep(app.work).await;
+    tokio::time::sleep(app.work).await; // Simulates a database write.
     Ok(format!("order {order_id} fulfilled\n"))
 }
 
 /// A concurrent request for the same order's stock waits up to 5 s for the lock.
 #[distributed_lock(key = "stock:{order_id}", ttl = 30, wait = "5s", locks = app.locks)]
 async fn count(State(app): State<App>, Path(order_id): Path<u64>) -> Result<String, LockError> {
-    tokio::time::sleep(app.work).await;
+    tokio::time::sleep(app.work).await; // Simulates a read, which is safe to cancel.
     Ok(format!("stock of order {order_id} counted\n"))
 }
 

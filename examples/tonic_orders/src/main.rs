@@ -25,28 +25,39 @@ use proto::{
     orders_server::{Orders, OrdersServer},
 };
 
+#[derive(Clone)]
 struct Shop {
     locks: LockManager,
     work: Duration,
 }
 
+// `detach` needs owned arguments, and these methods borrow `self`. So the locks are on the functions below.
 #[tonic::async_trait]
 impl Orders for Shop {
-    /// While an order is being fulfilled, a second call for it fails with `ABORTED` and a retry delay.
-    #[distributed_lock(key = "order:{order.get_ref().id}", ttl = 30, locks = self.locks)]
     async fn fulfil(&self, order: Request<Order>) -> Result<Response<Receipt>, Status> {
-        let order_id = order.into_inner().id;
-        tokio::time::sleep(self.work).await;
-        Ok(Response::new(Receipt { order_id, status: "fulfilled".to_owned() }))
+        fulfil_order(self.clone(), order.into_inner()).await.map(Response::new)
     }
 
-    /// Takes the same lock as `fulfil`. Waits up to 5 s if the lock is held.
-    #[distributed_lock(key = "order:{order.get_ref().id}", ttl = 30, wait = "5s", locks = self.locks)]
     async fn refund(&self, order: Request<Order>) -> Result<Response<Receipt>, Status> {
-        let order_id = order.into_inner().id;
-        tokio::time::sleep(self.work).await;
-        Ok(Response::new(Receipt { order_id, status: "refunded".to_owned() }))
+        refund_order(self.clone(), order.into_inner()).await.map(Response::new)
     }
+}
+
+/// While an order is being fulfilled, a second call for it fails with `ABORTED` and a retry delay.
+///
+/// With `detach`, the order stays locked until the write has finished, even if the client disconnects.
+/// Otherwise a retry could start while the write is still in flight, and repeat it.
+#[distributed_lock(key = "order:{order.id}", ttl = 30, detach, max_hold = "1m", locks = shop.locks)]
+async fn fulfil_order(shop: Shop, order: Order) -> Result<Receipt, Status> {
+    tokio::time::sleep(shop.work).await; // Simulates a database write.
+    Ok(Receipt { order_id: order.id, status: "fulfilled".to_owned() })
+}
+
+/// Takes the same lock as `fulfil_order`. Waits up to 5 s if the lock is held.
+#[distributed_lock(key = "order:{order.id}", wait = "5s", detach, max_hold = "1m", locks = shop.locks)]
+async fn refund_order(shop: Shop, order: Order) -> Result<Receipt, Status> {
+    tokio::time::sleep(shop.work).await; // Simulates a database write.
+    Ok(Receipt { order_id: order.id, status: "refunded".to_owned() })
 }
 
 #[tokio::main]

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use test_support::{RedisServer, eventually};
+use test_support::{RedisServer, eventually, in_time};
 use tonic::{Code, Status, transport::Channel};
 use tonic_types::StatusExt;
 
@@ -95,14 +95,16 @@ async fn with_wait_a_call_for_the_same_order_is_served_later() {
 }
 
 #[tokio::test]
-async fn a_client_that_goes_away_frees_the_lock() {
+async fn an_order_stays_locked_after_its_client_disconnects() {
     let server = RedisServer::start();
     let api = Api::start(&server, 600_000);
     let client = api.client().await;
     let call = tokio::spawn(async move { fulfil(&client, 7).await });
     eventually(SOON, || server.has("lock:order:7")).await;
     call.abort();
-    eventually(SOON, || async { !server.has("lock:order:7").await }).await;
+    // A refund waits for the lock, so it would start if the disconnect released the key.
+    let refund = in_time(3 * SOON, api.client().await.refund(Order { id: 7 })).await;
+    assert_eq!(refund.unwrap_err().code(), Code::Aborted);
 }
 
 #[tokio::test]
