@@ -173,7 +173,7 @@ suite() {
     if [ "$(id -u)" = 0 ]; then
         step cargo test "${packages[@]}" --test locking file::as_root -- --ignored || failed+=(file::as_root)
     else
-        echo "SKIPPED: the tests in tests/file/as_root.rs need root"
+        echo "SKIPPED: the tests in tests/locking/file/as_root.rs need root"
     fi
     step cargo test "${packages[@]}" --doc --no-fail-fast || failed+=(doctests)
     [ ${#failed[@]} = 0 ] || {
@@ -268,17 +268,17 @@ on_versions() {
 
 # build_old COMMIT CARGO_ARGUMENTS..
 # Builds today's programs of tests/crates/upgrade with the distlock of that commit, into target/upgrade/COMMIT/bin.
-# If that commit has the PostgreSQL soak or the file soak, today's worker of that soak is built too.
+# If that commit has the PostgreSQL store or the file store, today's worker of that store's soak is built too.
 build_old() {
-    local commit=$1 crate=tests/crates/upgrade is_current=yes entry soak package worker
+    local commit=$1 crate=tests/crates/upgrade is_current=yes entry soak store package worker
     local tree=target/upgrade/$commit build=target/upgrade/build
-    # Each soak's folder, and the names of the package and the test in its old-worker.toml.
-    local soaks=("tests/postgres_soak old-worker soak_worker" "tests/file/soak old-file-worker file_worker")
+    # Each soak's folder and store, and the names of the package and the test in its old-worker.toml.
+    local soaks=("tests/servers/postgres_soak postgres old-worker soak_worker" "tests/locking/file/soak file old-file-worker file_worker")
     shift
     [ -d "$tree/bin" ] && diff -rq --exclude tests --exclude README.md "$crate" "$tree/$crate" >/dev/null || is_current=
     for entry in "${soaks[@]}"; do
-        read -r soak package worker <<<"$entry"
-        [ ! -d "$tree/$soak" ] || cmp -s "$soak/worker.rs" "$tree/$soak/worker.rs" || is_current=
+        read -r soak store package worker <<<"$entry"
+        [ ! -d "$tree/tests/crates/$package" ] || cmp -s "$soak/worker.rs" "$tree/tests/crates/$package/worker.rs" || is_current=
     done
     [ -z "$is_current" ] || return 0
     rm -rf "$tree"
@@ -289,11 +289,11 @@ build_old() {
     rm -rf "${tree:?}/$crate"
     cp -R "$crate" "$tree/$crate"
     for entry in "${soaks[@]}"; do
-        read -r soak package worker <<<"$entry"
-        [ -d "$tree/$soak" ] || continue
+        read -r soak store package worker <<<"$entry"
+        [ -d "$tree/distlock-core/src/store/$store" ] || continue
         mkdir "$tree/tests/crates/$package"
         cp "$soak/old-worker.toml" "$tree/tests/crates/$package/Cargo.toml"
-        cp "$soak/worker.rs" "$tree/$soak"
+        cp "$soak/worker.rs" "$tree/tests/crates/$package"
         set -- "$@" -p "$package" --test "$worker"
     done
     cargo build -p upgrade --manifest-path "$tree/Cargo.toml" --target-dir "$build" "$@"

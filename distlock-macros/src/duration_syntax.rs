@@ -1,7 +1,7 @@
 //! The duration syntax of URL parameters, CLI flags and the attribute: `30`, `500ms`, `1m 30s`, `1.5 hours`.
 //!
 //! `distlock-core` and `distlock-macros` cannot depend on each other, so each has a copy of this file.
-//! `tests/attribute/limits.rs` checks that the copies are identical.
+//! `tests/api/attribute/limits.rs` checks that the copies are identical.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A copy of the limits in `distlock`, which this crate cannot depend on. `tests/attribute/limits.rs` checks
+//! A copy of the limits in `distlock`, which this crate cannot depend on. `tests/api/attribute/limits.rs` checks
 //! that the values match.
 
 use std::time::Duration;

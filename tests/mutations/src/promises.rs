@@ -43,9 +43,10 @@ pub fn exists(root: &Path, name: &str) -> bool {
         root.join("tests/crates").join(target).join("tests"),
         root.join("distlock-cli/tests").join(target),
         root.join("tests").join(target.trim_start_matches("protocol-")),
-        root.join("tests").join(format!("{target}.rs")),
     ];
-    let Some(folder) = folders.into_iter().find(|folder| folder.exists()) else { return false };
+    let topics =
+        ["api", "apps", "locking", "servers"].map(|binary| root.join("tests").join(binary).join(target));
+    let Some(folder) = topics.into_iter().chain(folders).find(|folder| folder.exists()) else { return false };
     match inner {
         [] => true,
         [test] => {

@@ -1,4 +1,4 @@
-//! The bytes of shards and completion records. `DESIGN.md` describes them, and `tests/file/format.rs` freezes
+//! The bytes of shards and completion records. `DESIGN.md` describes them, and `tests/locking/file/format.rs` freezes
 //! them.
 //!
 //! Everything is made of two types: a little-endian 64-bit number, and a string of bytes after its length.

@@ -1,0 +1,113 @@
+//! The examples, run as a user runs them. `web::examples` runs those for web frameworks, and `recipes`
+//! runs those that need several processes.
+
+use std::{
+    path::Path,
+    process::{Command, Output},
+};
+
+use test_support::{RedisServer, example};
+
+/// Runs a program to its end. Returns whether it succeeded, and its output and errors.
+fn run(command: &mut Command) -> (bool, String, String) {
+    let Output { status, stdout, stderr } = command.output().unwrap();
+    (status.success(), String::from_utf8(stdout).unwrap(), String::from_utf8(stderr).unwrap())
+}
+
+/// Checks that the quickstart's workers took turns, and that two of them ran after one was killed.
+fn has_taken_turns(text: &str) {
+    let events: Vec<_> = text.lines().filter_map(|line| Some(line.split_once(" s  ")?.1)).collect();
+    let killed = events.iter().position(|event| event.starts_with("bob is killed")).expect(text);
+    assert_eq!(events[killed - 1], "bob has the lock", "{text}");
+    assert_eq!(events[killed + 1..].len(), 4, "{text}");
+    for turn in events[..killed - 1].chunks(2).chain(events[killed + 1..].chunks(2)) {
+        assert_eq!(turn[0].replace("has the lock", "is done"), turn[1], "{text}");
+    }
+    assert!(text.contains("No two processes held the lock at the same time."), "{text}");
+}
+
+#[test]
+fn quickstart_runs_without_a_server_and_cleans_up() {
+    let (success, text, errors) = run(&mut example("quickstart"));
+    assert!(success && errors.is_empty(), "{errors}");
+    has_taken_turns(&text);
+    let (_, directory) = text.lines().next().unwrap().split_once("file://").unwrap();
+    assert!(!Path::new(directory.trim_end_matches('.')).exists(), "{text}");
+
+    // The README shows some of the same lines, apart from the times and the order of the workers.
+    let (_, demo) = include_str!("../../../README.md").split_once("The demo starts").unwrap();
+    let shown = demo.split("```").nth(1).unwrap();
+    assert!(shown.contains("bob is killed"), "{shown}");
+    for line in shown.lines().skip(1) {
+        let line = line.split_once(" s  ").map_or(line, |(_, event)| event);
+        assert!(text.contains(line), "the README shows `{line}`, which is not in {text}");
+    }
+}
+
+#[test]
+fn quickstart_runs_on_redis() {
+    let server = RedisServer::start();
+    let (success, text, errors) = run(example("quickstart").env("DISTLOCK_URL", server.url()));
+    assert!(success, "{errors}");
+    has_taken_turns(&text);
+    assert!(text.contains("the takeover from a dead process takes up to one TTL"), "{text}");
+}
+
+#[test]
+fn quickstart_shows_that_memory_does_not_lock_between_processes() {
+    let (success, text, errors) = run(example("quickstart").env("DISTLOCK_URL", "memory://"));
+    assert!(success && text.contains("processes held the lock at once"), "{text}{errors}");
+}
+
+#[test]
+fn quickstart_tells_in_one_line_what_is_wrong_with_the_url() {
+    // Taken, and without a listener.
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let address = socket.local_addr().unwrap();
+    for (scheme, part) in
+        [("redis://", "not accepting connections"), ("http://", "redis://host"), ("", "no scheme")]
+    {
+        let url = format!("{scheme}{address}");
+        let (success, _, errors) = run(example("quickstart").env("DISTLOCK_URL", &url));
+        assert!(!success);
+        assert!(errors.contains(part) && errors.lines().count() == 1, "{url}: {errors}");
+    }
+}
+
+#[test]
+fn guard_releases_its_lock() {
+    let (success, text, errors) = run(&mut example("guard"));
+    assert!(success && text.contains("released: true"), "{text}{errors}");
+}
+
+#[test]
+fn transfer_loses_no_cent_in_either_direction() {
+    let server = RedisServer::start();
+    for url in ["memory://", &server.url()] {
+        let (success, text, errors) = run(example("transfer").env("DISTLOCK_URL", url));
+        assert!(success && text.contains("ada has 80 cents, and bob has 120"), "{text}{errors}");
+    }
+}
+
+#[test]
+fn the_provider_has_five_requests_at_a_time() {
+    let server = RedisServer::start();
+    for url in ["memory://".to_owned(), server.url()] {
+        let (success, text, errors) = run(example("provider").env("DISTLOCK_URL", url));
+        assert!(success, "{errors}");
+        assert_eq!(text.matches("goes over connection").count(), 20, "{text}");
+        assert!(text.contains("20 requests, 5 at a time"), "{text}");
+    }
+}
+
+#[tokio::test]
+async fn the_provider_shares_its_permits_with_other_processes() {
+    let server = RedisServer::start();
+    let locks = distlock::LockManager::connect(server.url()).await.unwrap();
+    let take = || locks.lock("provider:acme").permits(5).acquire();
+    let _held = [take().await.unwrap(), take().await.unwrap()];
+    let (success, text, errors) = run(example("provider").env("DISTLOCK_URL", server.url()));
+    assert!(success && text.contains("20 requests"), "{text}{errors}");
+    assert!(!text.contains("connection 0") && !text.contains("connection 1"), "{text}");
+}

@@ -1,0 +1,231 @@
+//! The manual's short recipes. Each module includes a page's code verbatim.
+
+#[test]
+fn the_page_has_the_code_that_is_tested() {
+    let locks = ("docs/locks.md", include_str!("../../../../docs/locks.md"));
+    let jobs = ("docs/jobs.md", include_str!("../../../../docs/jobs.md"));
+    for ((name, page), code) in [
+        (locks, include_str!("changing_limit.rs")),
+        (jobs, include_str!("leader_address.rs")),
+        (jobs, include_str!("nightly_job.rs")),
+        (locks, include_str!("rate_limit.rs")),
+        (locks, include_str!("several_permits.rs")),
+    ] {
+        assert!(page.contains(&format!("```rust\n{code}```\n")), "{name} lacks:\n{code}");
+    }
+}
+
+mod changing_limit {
+    use std::{cell::Cell, time::Duration};
+
+    use distlock::{LockManager, with_manager};
+    use futures_util::future::try_join_all;
+
+    include!("changing_limit.rs");
+
+    /// Makes twice as many calls as the limit allows, and returns how many ran at the same time.
+    async fn concurrency_with(limit: usize) -> usize {
+        LIMIT.store(limit, Ordering::Relaxed);
+        let (running, peak) = (Cell::new(0), Cell::new(0));
+        let request = async || {
+            running.set(running.get() + 1);
+            peak.set(peak.get().max(running.get()));
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            running.set(running.get() - 1);
+        };
+        try_join_all((0..2 * limit).map(|_| call_provider(request()))).await.unwrap();
+        peak.get()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_call_uses_the_current_limit() {
+        with_manager(LockManager::in_memory(), async {
+            for limit in [5, 40, 2] {
+                assert_eq!(concurrency_with(limit).await, limit);
+            }
+            LIMIT.store(0, Ordering::Relaxed);
+            assert!(matches!(call_provider(async {}).await, Err(LockError::Busy { .. })));
+        })
+        .await;
+    }
+}
+
+mod leader_address {
+    use test_support::{RedisServer, eventually};
+
+    use crate::recipes::instance::EVENTUALLY;
+
+    include!("leader_address.rs");
+
+    #[tokio::test]
+    async fn every_instance_finds_the_current_leader() {
+        let server = RedisServer::start();
+        let observer = LockManager::connect(server.url()).await.unwrap();
+        for address in ["10.0.0.1:8080", "[2001:db8::2]:8080"] {
+            eventually(EVENTUALLY, async || leader_address(&observer).await.unwrap().is_none()).await;
+            let address = address.parse().unwrap();
+            let mut election = connect(&server.url(), address).await.unwrap().lock("scheduler").election();
+            let _term = election.campaign().await.unwrap();
+            assert_eq!(leader_address(&observer).await.unwrap(), Some(address));
+        }
+    }
+}
+
+mod nightly_job {
+    use std::cell::RefCell;
+
+    use distlock::{LockManager, with_manager};
+    use tokio::time::sleep;
+
+    const MINUTE: Duration = Duration::from_secs(60);
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    /// Shadows the crate for the recipe, with a wall clock that can jump ahead of tokio's clock.
+    mod chrono {
+        use std::{cell::Cell, time::Duration};
+
+        use tokio::time::Instant;
+
+        type Time = ::chrono::DateTime<::chrono::Utc>;
+
+        thread_local! {
+            /// A wall-clock time, and tokio's time at that moment.
+            static ORIGIN: Cell<(Time, Instant)> =
+                Cell::new(("2026-01-01T21:00:00Z".parse().unwrap(), Instant::now()));
+        }
+
+        pub(super) struct Utc;
+
+        impl Utc {
+            pub(super) fn now() -> Time {
+                let (time, instant) = ORIGIN.get();
+                time + instant.elapsed()
+            }
+        }
+
+        /// Makes the recipe's `DateTime<Utc>` the real type, although its `Utc` is not.
+        pub(super) type DateTime<Z> = <Z as Zone>::Time;
+
+        pub(super) trait Zone {
+            type Time;
+        }
+
+        impl Zone for Utc {
+            type Time = Time;
+        }
+
+        /// Advances the wall clock but not tokio's clock, as a suspend does on Linux.
+        pub(super) fn suspend(duration: Duration) {
+            ORIGIN.set((Utc::now() + duration, Instant::now()));
+        }
+    }
+
+    thread_local! {
+        static OUTPUT: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
+    }
+
+    /// Captures the job's output.
+    macro_rules! println {
+        ($line:literal) => {
+            OUTPUT.with_borrow_mut(|output| output.push(format!($line)))
+        };
+    }
+
+    include!("nightly_job.rs");
+
+    #[tokio::test(start_paused = true)]
+    async fn a_run_that_is_due_during_a_suspend_starts_after_the_machine_resumes() {
+        let laptop = async {
+            sleep(HOUR).await;
+            assert_eq!(OUTPUT.take(), ["cleaning up for 2026-01-01 03:00:00 UTC"]);
+            chrono::suspend(8 * HOUR);
+            sleep(MINUTE + Duration::from_secs(1)).await;
+            assert_eq!(OUTPUT.take(), ["cleaning up for 2026-01-02 03:00:00 UTC"]);
+
+            // It is now 06:01, and the next run is neither early nor late.
+            sleep(20 * HOUR + 58 * MINUTE).await;
+            assert_eq!(OUTPUT.take(), [""; 0]);
+            sleep(MINUTE).await;
+            assert_eq!(OUTPUT.take(), ["cleaning up for 2026-01-03 03:00:00 UTC"]);
+        };
+        tokio::select! {
+            result = with_manager(LockManager::in_memory(), run_schedule()) => panic!("{result:?}"),
+            () = laptop => {}
+        }
+    }
+
+    #[test]
+    fn the_example_sleeps_like_the_recipe() {
+        let (_, sleeping) = include_str!("nightly_job.rs").split_once("false)?;\n").unwrap();
+        assert!(include_str!("../../../../examples/nightly_job.rs").contains(sleeping), "{sleeping}");
+    }
+}
+
+mod rate_limit {
+    use distlock::{LockManager, with_manager};
+    use futures_util::future::join_all;
+    use tokio::time::Instant;
+
+    include!("rate_limit.rs");
+
+    #[tokio::test(start_paused = true)]
+    async fn ten_calls_run_in_each_second() {
+        let start = Instant::now();
+        let calls = (0..35).map(async |_| {
+            send_sms("+1 555 0100").await.unwrap();
+            start.elapsed().as_secs()
+        });
+        let mut seconds = with_manager(LockManager::in_memory(), join_all(calls)).await;
+        seconds.sort_unstable();
+        assert_eq!(seconds, (0..35).map(|call| call / 10).collect::<Vec<_>>());
+    }
+}
+
+mod several_permits {
+    use distlock::MemoryStore;
+    use futures_util::future::join_all;
+    use tokio::time::sleep;
+
+    include!("several_permits.rs");
+
+    #[tokio::test(start_paused = true)]
+    async fn jobs_that_each_need_most_of_the_permits_all_finish() {
+        let store = MemoryStore::new();
+        let job = async |count| {
+            let locks = LockManager::builder().store(store.clone()).build().unwrap();
+            let gpus = reserve_gpus(&locks, count).await.unwrap();
+            assert_eq!(gpus.len(), count);
+            // The permits become free one by one, so that each waiting job could get some.
+            for gpu in gpus {
+                sleep(Duration::from_secs(1)).await;
+                gpu.release().await.unwrap();
+            }
+        };
+        join_all([8, 5, 6, 7, 1, 8].map(job)).await;
+    }
+}
+
+/// `docs/using.md` describes this recipe in a sentence.
+#[cfg(feature = "postgres")]
+mod tenants {
+    use std::sync::Arc;
+
+    use distlock::{LockManager, store::PostgresStore};
+    use test_support::PostgresServer;
+
+    #[tokio::test]
+    async fn more_tenants_than_connections_hold_the_same_key() {
+        let server = PostgresServer::start();
+        let limit: i32 = server.value("SELECT current_setting('max_connections')::int").await;
+        let store = Arc::new(PostgresStore::open(&server.url()).unwrap());
+        let mut guards = Vec::new();
+        for number in 0..=limit {
+            let tenant = format!("tenant-{number}");
+            let locks = LockManager::builder().store(Arc::clone(&store)).namespace(tenant).build().unwrap();
+            guards.push(locks.lock("invoices").acquire().await.unwrap());
+        }
+        for guard in guards {
+            guard.release().await.unwrap();
+        }
+    }
+}

@@ -1,0 +1,99 @@
+//! The graceful shutdown recipe of `docs/using.md`, in real processes that get SIGTERM.
+
+use std::{convert::Infallible, env, future::pending, process::Command};
+
+use axum::{
+    response::sse::{Event, Sse},
+    routing::get,
+};
+use futures_util::stream;
+use test_support::{RedisServer, eventually};
+
+use super::instance::{EVENTUALLY, Instance};
+
+// The page's code, verbatim.
+include!("recipe.rs");
+
+const TEST: &str = "recipes::shutdown::a_service_with_an_open_stream_steps_down_first_then_drains_and_exits";
+
+/// If this variable is set, the test runs as an instance of the service with that name.
+const INSTANCE: &str = "DISTLOCK_TEST_INSTANCE";
+
+#[test]
+fn the_page_has_the_code_that_is_tested() {
+    let block = format!("```rust\n{}```\n", include_str!("recipe.rs"));
+    assert!(include_str!("../../../../docs/using.md").contains(&block), "docs/using.md lacks:\n{block}");
+}
+
+async fn lead(locks: LockManager, name: &str) -> Result<(), LockError> {
+    let mut election = locks.lock("leader").election();
+    loop {
+        let term = election.campaign().await?;
+        println!("{name} leads");
+        term.run(async |_| pending().await).await;
+    }
+}
+
+/// Starts a background job that only finishes if the manager is drained.
+async fn start_job(locks: LockManager, name: String) {
+    let guard = locks.lock(format!("job:{name}")).acquire().await.unwrap();
+    tokio::spawn(async move {
+        let is_drained = |error| match error {
+            LockError::Store { source, .. } => source.kind() == distlock::StoreErrorKind::ShutDown,
+            _ => false,
+        };
+        while !locks.lock("probe").try_acquire().await.is_err_and(is_drained) {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        println!("{name} finished its job; held: {}", guard.is_held());
+    });
+}
+
+async fn run_instance(name: &str) {
+    tracing_subscriber::fmt().init();
+    let locks = LockManager::connect(env::var("DISTLOCK_URL").unwrap()).await.unwrap();
+    start_job(locks.clone(), name.to_owned()).await;
+    let events = async || Sse::new(stream::pending::<Result<Event, Infallible>>());
+    let router = axum::Router::new().route("/events", get(events));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    println!("{name} listens on {}", listener.local_addr().unwrap());
+    serve(listener, router, locks.clone(), lead(locks, name)).await.unwrap();
+}
+
+/// All instances write to one log, which shows the order of events. No lease expires during the test.
+fn start(server: &RedisServer, name: &str) -> Instance {
+    let mut command = Command::new(env::current_exe().unwrap());
+    command.args(["--exact", TEST, "--nocapture"]).env(INSTANCE, name);
+    command.env("DISTLOCK_URL", format!("{}?ttl=10m&response_timeout=20s&connect_timeout=20s", server.url()));
+    Instance::start(&mut command, &server.directory().join("all.log"))
+}
+
+#[tokio::test]
+async fn a_service_with_an_open_stream_steps_down_first_then_drains_and_exits() {
+    if let Ok(name) = env::var(INSTANCE) {
+        return run_instance(&name).await;
+    }
+    let server = RedisServer::start();
+    let old = start(&server, "old");
+    old.wait_for("old leads").await;
+    let output = old.output();
+    let address = output.split_once("old listens on ").unwrap().1.lines().next().unwrap();
+    let client = reqwest::Client::builder().no_proxy().build().unwrap();
+    let events = client.get(format!("http://{address}/events")).send().await.unwrap();
+    assert_eq!(events.status(), 200);
+    let new = start(&server, "new");
+    eventually(EVENTUALLY, async || server.waiters_of("lock:leader").await == 1).await;
+
+    let output = old.terminate().await;
+    let steps = ["new leads", "requests still open", "old finished its job; held: true"];
+    let positions =
+        steps.map(|step| output.find(step).unwrap_or_else(|| panic!("no `{step}` in:\n{output}")));
+    assert!(positions.is_sorted(), "{output}");
+    assert!(!server.has("lock:job:old").await);
+    drop(events);
+
+    // Without an open request, the server stops before its timeout.
+    let output = new.terminate().await;
+    assert_eq!(output.matches("requests still open").count(), 1, "{output}");
+    assert!(!server.has("lock:leader").await);
+}

@@ -1,0 +1,157 @@
+//! Each version of the schema is a stored format. Databases keep its routines, and old processes keep calling them.
+
+use distlock::{HolderKind, LockError, PostgresStore};
+use test_support::{PostgresServer, VERSION_1, VERSION_2, VERSION_3};
+
+use super::{
+    LONG,
+    database::{Database, LOST, is_busy, manager_at, sqlstate},
+};
+
+const TABLES: &str = include_str!("../../../distlock-core/src/store/postgres/schema/tables.sql");
+
+/// A database that has a version never runs its script again, so a change would not reach that database. To change a
+/// released statement, raise `schema::VERSION`, and add the released script to `tests/support/schemas`.
+#[tokio::test]
+async fn the_statements_of_each_version_have_not_changed() {
+    let server = PostgresServer::start();
+    let client = server.client().await;
+    for (version, script, expected) in [
+        (1, VERSION_1, "89303d553e714655695588d989ccf6ef"),
+        (2, VERSION_2, "296f9924acc53da9c04e42c47f9c9b04"),
+        (3, VERSION_3, "275a883af8e48532b40145d3015f855c"),
+        (4, PostgresStore::SCHEMA, "b943342555800f6daa9cd264efa5f994"),
+    ] {
+        let lines = script.lines().map(str::trim);
+        let statements: Vec<_> = lines.filter(|line| !line.is_empty() && !line.starts_with("--")).collect();
+        let hash = client.query_one("SELECT md5($1)", &[&statements.join("\n")]).await.unwrap();
+        assert_eq!(hash.get::<_, &str>(0), expected, "version {version}");
+    }
+}
+
+#[tokio::test]
+async fn what_a_process_of_version_1_has_stored_is_respected() {
+    let db = Database::start().await;
+    db.execute(&format!("{VERSION_1}; {}", PostgresStore::SCHEMA)).await;
+    let operations = [
+        ("fenced", "writer", 1, "NULL"),
+        ("read", "readers", -7, "NULL"),
+        ("acquire", "job", 1, "NULL"),
+        ("mark_done", "job", 0, "600000"),
+        ("release", "job", 0, "NULL"),
+    ];
+    for (operation, name, permits, window_ms) in operations {
+        db.execute(&format!(
+            "CALL distlock.run_1(
+                '{{{operation}}}', '{{shop:{name}}}', '{{018f3a52-0000-8000-8000-00000000000a old:1}}', '{{600000}}',
+                '{{{permits}}}', '{{{window_ms}}}', '{{\"\"}}', NULL, NULL, NULL
+            )"
+        ))
+        .await;
+    }
+
+    assert!(is_busy(&db.locks, "writer").await && is_busy(&db.locks, "readers").await);
+    let readers = db.locks.inspect("readers").await.unwrap().unwrap();
+    assert_eq!((readers.kind, readers.readers), (HolderKind::Shared, Some(1)));
+    let repeated = db.locks.lock("job").once(LONG).acquire().await;
+    assert!(matches!(repeated, Err(LockError::AlreadyDone { .. })), "{repeated:?}");
+
+    // The counter is ahead of the clock, as after the clock was stepped back.
+    let old_fence: i64 = db.value("UPDATE distlock.fences SET fence = 2 * fence RETURNING fence").await;
+    db.expire("leases").await;
+    let lock = db.locks.lock("writer").fenced().acquire().await.unwrap();
+    assert_eq!(lock.fencing_token().unwrap().value(), old_fence.unsigned_abs() + 1);
+}
+
+/// Runs `script` without a `distlock` schema, and describes every table with its columns, indexes and constraints.
+async fn tables_after(server: &PostgresServer, script: &str) -> Vec<String> {
+    server.execute(&format!("DROP SCHEMA IF EXISTS distlock CASCADE; {script}")).await;
+    let tables = "SELECT ARRAY(
+        SELECT concat_ws(
+            ' ', oid::regclass, relkind, relpersistence, reloptions, pg_get_indexdef(oid),
+            ARRAY(
+                SELECT concat_ws(' ', attname, format_type(atttypid, atttypmod), attnotnull, atthasdef)
+                FROM pg_attribute WHERE attrelid = class.oid AND attnum > 0 ORDER BY attnum
+            ),
+            ARRAY(SELECT pg_get_constraintdef(oid) FROM pg_constraint WHERE conrelid = class.oid ORDER BY 1)
+        )
+        FROM pg_class AS class
+        WHERE relkind <> 'v' AND relnamespace::regnamespace::text !~ '^(pg_|information_schema)' ORDER BY 1
+    )";
+    server.value(tables).await
+}
+
+/// A subscriber would not have a new table or column, so the user's logical replication would stop.
+#[tokio::test]
+async fn the_tables_are_exactly_those_of_version_1() {
+    let server = PostgresServer::start();
+    let version_1 = tables_after(&server, VERSION_1).await;
+    assert_eq!(version_1.len(), 4 + 5, "tables and indexes: {version_1:#?}");
+    for (name, script) in [
+        ("tables.sql", format!("CREATE SCHEMA distlock; {TABLES}")),
+        ("an installation", PostgresStore::SCHEMA.to_owned()),
+        ("an upgrade of version 1", format!("{VERSION_1}; {}", PostgresStore::SCHEMA)),
+        ("an upgrade of version 2", format!("{VERSION_2}; {}", PostgresStore::SCHEMA)),
+        ("an upgrade of version 3", format!("{VERSION_3}; {}", PostgresStore::SCHEMA)),
+    ] {
+        assert_eq!(tables_after(&server, &script).await, version_1, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn a_ticket_of_version_1_works_after_the_upgrade() {
+    // For the keys `shop:a` and `shop:b`, with a window of ten minutes and the fingerprint `old`.
+    const TICKET: &str = "distlock1,600000,6f6c64,\
+        73686f703a61:000102030405460788090a0b0c0d0e0f,73686f703a62:f0f1f2f3f4f546f788f9fafbfcfdfeff";
+    let server = PostgresServer::start();
+    server.execute(VERSION_1).await;
+    let sql = server.client().await;
+    for (key, grant) in [("a", "000102030405460788090a0b0c0d0e0f"), ("b", "f0f1f2f3f4f546f788f9fafbfcfdfeff")]
+    {
+        let acquire = format!(
+            "CALL distlock.run_1(
+                '{{acquire}}', '{{shop:{key}}}', '{{018f3a52-0000-8000-8000-00000000000a old:1}}', '{{600000}}',
+                '{{1}}', '{{NULL}}', '{{NULL}}', NULL, NULL, NULL
+            )"
+        );
+        server.execute(&acquire).await;
+        server
+            .execute(&format!("UPDATE distlock.leases SET grant_id = '{grant}' WHERE key = 'shop:{key}'"))
+            .await;
+    }
+    let check = async || sql.execute("SELECT distlock.check($1)", &[&TICKET]).await;
+    check().await.expect("version 1 accepts the ticket");
+
+    let locks = manager_at(&server.url()).await;
+    check().await.unwrap();
+    sql.execute("SELECT distlock.done($1, '42')", &[&TICKET]).await.unwrap();
+    let record =
+        "SELECT key || ' '::bytea || result FROM distlock.completions WHERE expires_at > now() + '5 min'";
+    assert_eq!(server.value::<Vec<u8>>(record).await, b"shop:a old\n42");
+
+    // The second key counts too.
+    assert!(locks.break_lock(&locks.inspect("b").await.unwrap().unwrap()).await.unwrap());
+    assert_eq!(sqlstate(check().await), LOST);
+}
+
+/// Version 3 marks a lease with `once` as `!`, and logs its warning if `create_record_3` replies `before_commit`.
+#[tokio::test]
+async fn version_3_still_notices_an_open_transaction_that_checked_its_ticket() {
+    let db = Database::start().await;
+    db.execute(&format!("DROP SCHEMA distlock CASCADE; {VERSION_3}; {}", PostgresStore::SCHEMA)).await;
+    let server = &db.server;
+    let transaction = server.client().await;
+    for (key, end, expected) in [("open", "", "before_commit"), ("committed", "COMMIT", "yes")] {
+        let _lock = db.locks.lock(key).acquire().await.unwrap();
+        let lease = format!("FROM distlock.leases WHERE key = 'shop:{key}'");
+        let ticket =
+            "format('distlock1,600000,,!%s:%s', encode(key, 'hex'), replace(grant_id::text, '-', ''))";
+        transaction
+            .batch_execute(&format!("BEGIN; SELECT distlock.check({ticket}) {lease}; {end}"))
+            .await
+            .unwrap();
+        let record = "distlock.create_record_3(id, key, owner, now(), grant_id, 600000, '', NULL)";
+        assert_eq!(db.value::<String>(&format!("SELECT {record} {lease}")).await, expected);
+        transaction.batch_execute("ROLLBACK").await.unwrap();
+    }
+}
