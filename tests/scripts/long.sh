@@ -1,0 +1,212 @@
+# The parts of `./test.sh long`. test.sh sources this file.
+# shellcheck shell=bash
+
+# build_old COMMIT CARGO_ARGUMENTS..
+# Builds today's programs of tests/crates/upgrade with the distlock of that commit, into target/upgrade/COMMIT/bin.
+# If that commit has the PostgreSQL store or the file store, today's worker of that store's soak is built too.
+build_old() {
+    local commit=$1 crate=tests/crates/upgrade is_current=yes entry soak store package worker
+    local tree=target/upgrade/$commit build=target/upgrade/build
+    # Each soak's folder and store, and the names of the package and the test in its old-worker.toml.
+    local soaks=("tests/servers/postgres_soak postgres old-worker soak_worker" "tests/locking/file/soak file old-file-worker file_worker")
+    shift
+    [ -d "$tree/bin" ] && diff -rq --exclude tests --exclude README.md "$crate" "$tree/$crate" >/dev/null || is_current=
+    for entry in "${soaks[@]}"; do
+        read -r soak store package worker <<<"$entry"
+        [ ! -d "$tree/tests/crates/$package" ] || cmp -s "$soak/worker.rs" "$tree/tests/crates/$package/worker.rs" || is_current=
+    done
+    [ -z "$is_current" ] || return 0
+    rm -rf "$tree"
+    mkdir -p "$tree"
+    # The commits share a build directory, so that dependencies are compiled once. Cargo tells their sources apart only by
+    # modification time, so `-m` is needed: without it, cargo would reuse the other commit's distlock.
+    git archive "$commit" | tar -xm -C "$tree"
+    rm -rf "${tree:?}/$crate"
+    cp -R "$crate" "$tree/$crate"
+    for entry in "${soaks[@]}"; do
+        read -r soak store package worker <<<"$entry"
+        [ -d "$tree/distlock-core/src/store/$store" ] || continue
+        mkdir "$tree/tests/crates/$package"
+        cp "$soak/old-worker.toml" "$tree/tests/crates/$package/Cargo.toml"
+        cp "$soak/worker.rs" "$tree/tests/crates/$package"
+        set -- "$@" -p "$package" --test "$worker"
+    done
+    cargo build -p upgrade --manifest-path "$tree/Cargo.toml" --target-dir "$build" "$@"
+    mkdir "$tree/bin"
+    find "$build/debug" -maxdepth 1 -type f -perm -u+x -exec mv {} "$tree/bin" \;
+    for entry in "${soaks[@]}"; do
+        worker=${entry##* }
+        find "$build/debug/deps" -name "$worker-*" -type f -perm -u+x -exec mv {} "$tree/bin/$worker" \;
+    done
+}
+
+# build_with_postgres COMMIT
+# For 265176f0 and later commits, which have PostgreSQL and readers.
+build_with_postgres() {
+    build_old "$1" --bins --features upgrade/postgres,upgrade/readers,distlock/postgres,distlock/replay
+}
+
+# The parts of `long`.
+long_soaks() { cargo test "${packages[@]}" --test faults -- --ignored; }
+# The manual's code for sqlx, tokio-postgres, diesel-async and error-stack.
+long_drivers() { cargo test --manifest-path tests/drivers/Cargo.toml --target-dir target/drivers; }
+# The lock soak, with workers of 265176f0 among the new ones, directly and through PgBouncer.
+long_postgres() {
+    build_with_postgres 265176f0
+    DISTLOCK_SOAK_OLD_WORKER=$PWD/target/upgrade/265176f0/bin/soak_worker \
+        cargo test "${packages[@]}" --test servers long_soak -- --ignored --show-output
+}
+# The `exactly_once` example through failovers and crashes: with and without `IdempotencyLayer` and PgBouncer.
+long_payments() { cargo test "${packages[@]}" --test payments_soak -- --ignored --show-output; }
+long_import() { cargo test "${packages[@]}" --test servers an_import_of_20_000 -- --ignored; }
+long_semaphores() { cargo test "${packages[@]}" --test locking the_largest_semaphore -- --ignored; }
+# Processes that share a `file://` directory are killed and stopped, with workers of c6f732a7 among the new ones.
+long_file() {
+    build_with_postgres c6f732a7
+    DISTLOCK_SOAK_OLD_WORKER=$PWD/target/upgrade/c6f732a7/bin/file_worker \
+        cargo test "${packages[@]}" --test locking file::soak::long_soak -- --ignored --show-output
+}
+# What the workflow runs on each operating system. Unlike in `all`, no other package adds features to the dependencies.
+long_portable() {
+    cargo test --locked -p portable
+    cargo run --locked -p quickstart
+    cargo build --locked -p distlock -p distlock-cli --all-features
+}
+long_windows() { tests/portable/wine.sh; }
+long_targets() { tests/portable/check-targets.sh; }
+long_idle() { cargo test "${packages[@]}" --test servers an_idle_connection -- --ignored; }
+long_schedules() {
+    cargo run --release -p faults -- simulate --seeds 2000
+    cargo run --release -p faults -- simulate --seeds 2000 --mixed
+    cargo run --release -p faults -- simulate --seeds 2000 --permits 2
+    cargo run --release -p faults -- simulate --seeds 500 --permits 6
+    cargo run --release -p faults -- simulate --seeds 700 --permits 66
+    cargo run --release -p faults -- simulate --seeds 300 --permits 69
+    cargo run --release -p faults -- simulate --seeds 2000 --replay
+    cargo run --release -p faults -- simulate --seeds 2000 --shared
+    cargo run --release -p faults -- simulate --seeds 2000 --unfair
+}
+# A debug build, because it checks for integer overflows.
+long_threads() {
+    cargo test "${packages[@]}" --test faults --no-run
+    "${CARGO_TARGET_DIR:-target}/debug/faults" threads memory --seeds 100000
+    "${CARGO_TARGET_DIR:-target}/debug/faults" threads redis --seeds 10000
+}
+long_quorum() { cargo run --release -p faults -- quorum --seeds 1000; }
+long_model() { cargo run --release -p protocol-model; }
+long_command() { cargo test "${packages[@]}" --test command nemesis -- --ignored; }
+# This version and each earlier one lock the same keys, as they do during a deployment.
+long_upgrade() {
+    local old=$PWD/target/upgrade status=0 commit store
+    build_old 389a81c --bin upgrade
+    build_old a6d71e3 --bins --features distlock/replay
+    build_with_postgres 265176f0
+    build_with_postgres c6f732a7
+    build_with_postgres a44b3ae0
+    # alongside COMMIT STORE TEST [ARGUMENTS..]
+    alongside() {
+        echo "alongside $1 on $2"
+        DISTLOCK_RELEASED=$1 DISTLOCK_RELEASED_PROGRAMS=$old/$1/bin DISTLOCK_UPGRADE_STORE=$2 \
+            cargo test "${packages[@]}" --test "$3" -- --ignored "${@:4}" || status=1
+    }
+    alongside 389a81c redis beside_released --nocapture --skip semaphore
+    alongside a6d71e3 redis beside_released --nocapture
+    alongside a6d71e3 redis shared_formats any_store:: redis::
+    for commit in 265176f0 c6f732a7 a44b3ae0; do
+        for store in redis postgres; do
+            alongside "$commit" "$store" beside_released --nocapture
+            alongside "$commit" "$store" shared_formats any_store:: "$store::" old_readers::
+        done
+    done
+    for commit in c6f732a7 a44b3ae0; do
+        alongside "$commit" file beside_released --nocapture
+    done
+    alongside c6f732a7 file shared_formats any_store:: file:: old_readers::
+    alongside a44b3ae0 file shared_formats any_store:: file_takeover:: old_readers::
+    alongside a44b3ae0 postgres shared_formats version_3::
+    return $status
+}
+# The messages to mistakes under the attribute, from the newest compiler that can be had.
+long_compiler() {
+    command -v micromamba >/dev/null || { echo "test.sh: install micromamba first" >&2; exit 1; }
+    may_install "the newest Rust from conda-forge into target/newest"
+    # This empties the prefix, so the build is beside it.
+    micromamba create --quiet --yes --prefix target/newest --override-channels --channel conda-forge rust
+    RUSTC=$PWD/target/newest/bin/rustc cargo test -p distlock --all-features --test ui --target-dir target/newest-build
+}
+long_package() {
+    # Cargo takes all packages of one version to be the same, also those of an earlier commit.
+    rm -rf "${CARGO_HOME:-$HOME/.cargo}"/registry/src/-*/distlock-* target/package-check
+    cargo package -p distlock -p distlock-core -p distlock-macros -p distlock-store-tests -p distlock-cli --quiet --allow-dirty --target-dir target/package-check
+}
+# The README's install commands, in a project with an old lock file.
+long_install() { tests/packaging/install.sh; }
+# The oldest compilers that the manifests name. The `sqlx` feature needs a newer one than the rest.
+long_msrv() {
+    rust_version_in() { sed -n 's/^rust-version = "\(.*\)"/\1/p' "$1"; }
+    local features
+    features=$(sed -nE '/^\[features\]$/,/^\[/ s|^([a-z-]+) = .*|distlock/\1|p' Cargo.toml | grep -vx distlock/sqlx | xargs)
+    with_rust "$(rust_version_in Cargo.toml)" build --locked -p distlock -p distlock-cli -p distlock-store-tests --features "$features"
+    with_rust "$(rust_version_in examples/exactly_once/Cargo.toml)" build --locked -p distlock --no-default-features --features sqlx
+}
+# The documentation as docs.rs builds it. Marking the features that an item needs is unstable, so a stable compiler
+# needs RUSTC_BOOTSTRAP. That variable makes Cargo rebuild dependencies, hence the separate directory.
+long_docsrs() {
+    RUSTC_BOOTSTRAP=1 RUSTDOCFLAGS="--cfg docsrs -D warnings" cargo doc --locked --no-deps --all-features \
+        -p distlock -p distlock-core -p distlock-macros -p distlock-store-tests --target-dir target/docsrs
+}
+# Known vulnerabilities and yanked versions among the dependencies.
+long_advisories() {
+    [ -n "$parts_are_named" ] || skip "it downloads the RustSec database, so it only runs by name: ./test.sh long advisories"
+    cargo_deny check advisories
+}
+# The version number allows for the API changes since the last release.
+long_semver() {
+    local release
+    release=$(git describe --tags --abbrev=0 --match 'v[0-9]*' 2>/dev/null) || skip "there is no release tag to compare with"
+    if ! command -v cargo-semver-checks >/dev/null; then
+        may_install "cargo-semver-checks with cargo install"
+        cargo install --locked cargo-semver-checks
+    fi
+    cargo semver-checks --baseline-rev "$release" --all-features -p distlock -p distlock-core -p distlock-store-tests
+}
+# The mutation patches still apply. `cargo run -p mutations` checks that tests notice them.
+long_patches() { cargo test "${packages[@]}" --test mutations -- --ignored; }
+
+# skip REASON
+# Ends a part of `long`, which then lists the part as skipped.
+skipped_status=77
+skip() {
+    echo "SKIPPED: $1"
+    exit "$skipped_status"
+}
+
+# Runs the given parts, or all of them, and saves the output of each in target/long.
+long() {
+    local parts part status failed=() skipped=() parts_are_named=${1-}
+    parts=$(declare -F | sed -n 's/^declare -f long_//p' | xargs)
+    echo "parts: $parts"
+    mkdir -p target/long
+    for part in ${*:-$parts}; do
+        case $part in
+            advisories | compiler | docsrs | msrv | package | portable | semver | targets | windows) ;;
+            install) install_redis ;;
+            *) install_servers ;;
+        esac
+        # Bash ignores `set -e` to the left of `||`, so a part would only fail if its last command did.
+        set +e
+        (set -e; step "long_$part") 2>&1 | tee "target/long/$part.log"
+        status=$?
+        set -e
+        case $status in
+            0) ;;
+            "$skipped_status") skipped+=("$part") ;;
+            *) failed+=("$part") ;;
+        esac
+    done
+    [ ${#skipped[@]} = 0 ] || echo "test.sh: these parts were SKIPPED: ${skipped[*]}; the reasons are in target/long" >&2
+    [ ${#failed[@]} = 0 ] || {
+        echo "test.sh: these parts failed: ${failed[*]}; their output is in target/long" >&2
+        exit 1
+    }
+}
