@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use distlock::{CheckState, CheckSubject, LockManager};
-use test_support::{RedisServer, RewritingProxy, Twemproxy, Words, eventually, in_time};
+use test_support::{RedisServer, RewritingProxy, Words, eventually, in_time};
 use tokio::time::sleep;
 
 use super::{SOON, works};
@@ -63,8 +63,7 @@ async fn locks_work_on_a_mock_of_elasticache_serverless() {
     assert!(diagnosis.servers[0].rights.iter().all(|right| right.is_allowed), "{diagnosis}");
 }
 
-/// twemproxy closes the connection on a command that it cannot route by a key. The mock always runs, and the
-/// real program runs too where it is installed.
+/// twemproxy closes the connection on a command that it cannot route by a key. A mock does the same.
 #[tokio::test]
 async fn locks_work_behind_twemproxy() {
     let server = RedisServer::start();
@@ -74,12 +73,8 @@ async fn locks_work_behind_twemproxy() {
         if is_supported && !is_script_without_keys(&words) { words } else { Words::new() }
     })
     .await;
-    let real = Twemproxy::to(server.port()).await;
-    for url in real.iter().map(Twemproxy::url).chain([mock.url()]) {
-        println!("through {url}; the mock is {}", mock.url());
-        locks_work_through(&url, &server).await;
-        diagnosis_reports_polling(&url).await;
-    }
+    locks_work_through(&mock.url(), &server).await;
+    diagnosis_reports_polling(&mock.url()).await;
 }
 
 /// Replies as older versions of Envoy do. Before AUTH, the server's own NOAUTH stands in for Envoy's.

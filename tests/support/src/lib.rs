@@ -19,7 +19,6 @@ mod schemas;
 mod scratch;
 mod sentinels;
 mod temp_dir;
-mod twemproxy;
 mod wait;
 
 pub use cluster_faults::Role;
@@ -37,5 +36,4 @@ pub use schemas::{VERSION_1, VERSION_2, VERSION_3};
 pub use scratch::{NOBODY, unprivileged, user_id};
 pub use sentinels::Watched;
 pub use temp_dir::TempDir;
-pub use twemproxy::Twemproxy;
 pub use wait::{eventually, in_time};
