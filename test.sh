@@ -1,30 +1,37 @@
 #!/usr/bin/env bash
-# Runs the tests, and installs what they need where it is missing. In a terminal, it asks first.
-#
-#   ./test.sh                    the tests of the library
-#   ./test.sh all [ARGUMENTS..]  also those of the CLI and the example crates, as .ci/run does
-#   ./test.sh quick              what needs no server and no browser
-#   ./test.sh ui [--pictures]    the page of `distlock ui` in a browser, and the pictures of the command's README
-#   ./test.sh minimums           builds the libraries with the oldest version of each dependency
-#   ./test.sh dependencies       checks the licences, sources and duplicates of dependencies against deny.toml
-#   ./test.sh long [NAME..]      what runs for minutes: it lists its parts, and runs all or some
-#   ./test.sh versions [NAME..]  the tests with a server, on each version of Redis, Valkey and PostgreSQL, or on some
-#
-# Everything else is an argument of `cargo test`, as in `./test.sh --test locking lease::renewal`.
+# Runs the tests, and installs what they need where it is missing.
 set -euo pipefail
 cd "$(dirname "$0")"
+
+usage() {
+    cat <<'USAGE'
+Runs the tests on real servers, and installs what they need where it is missing. In a terminal, it asks first.
+The tests need Rust 1.94 and a C compiler. A plain `cargo test` runs those that need no server.
+
+  ./test.sh                    the library; skips what needs root, user namespaces or FUSE if you lack them
+  ./test.sh all [ARGUMENTS..]  also the CLI, the example crates, the soaks and the simulations; needs all three
+  ./test.sh ui [--pictures]    the page of `distlock ui` in a browser, and the pictures of the CLI's README
+  ./test.sh minimums           builds the libraries with the oldest version of each dependency
+  ./test.sh dependencies       checks the licences, sources and duplicates of dependencies against deny.toml
+  ./test.sh long [NAME..]      what runs for minutes: all or some of the parts in tests/scripts/long.sh
+  ./test.sh versions [NAME..]  the tests with a server, on each version of Redis, Valkey and PostgreSQL, or on some
+
+Everything else is an argument of `cargo test`, as in `./test.sh --test locking lease::renewal`.
+USAGE
+}
 
 # Cargo derives the features of dependencies from the selected packages, so each selection is a separate build.
 # To limit that, there are only two: `all`, `ui` and `long` use the whole workspace, and the others the default.
 whole_workspace=(--workspace --all-features)
-# The default leaves out the CLI and the example crates, which have heavy dependencies, and `upgrade`, whose tests
-# only run in `long`.
+# The default leaves out the CLI and the example crates, which have heavy dependencies, the simulations, which take long
+# and replace the core's mutexes, and the benchmarks and `upgrade`, which have no test that would run.
 packages=("${whole_workspace[@]}")
-for package in distlock-cli exactly_once fenced_writes monitored_orders tonic_orders upgrade; do
+for package in distlock-cli exactly_once fenced_writes monitored_orders tonic_orders faults protocol-model \
+    compile-time file-bench postgres-bench size upgrade; do
     packages+=(--exclude "$package")
 done
-# Tests wait more than they compute.
-side_by_side=12
+# These have `test = false` in Cargo.toml, so Cargo only builds them by name.
+with_servers=(--test apps --test locking --test servers)
 versions=(redis-server=6.2.6 redis-server=7.2.11 redis-server=7.4.7 redis-server=8.8.0 valkey-server=9.0.3 valkey-server=9.1.0)
 # The oldest supported version, and the newest.
 versions+=(postgresql=13.23 postgresql=18.6)
@@ -32,7 +39,7 @@ versions+=(postgresql=13.23 postgresql=18.6)
 # Runs a command, and prints how long it took.
 step() {
     local TIMEFORMAT='== %0R s, and %0U + %0S s of CPU time'
-    printf '\n== %s\n' "$*"
+    printf '\n== %s\n' "$*" >&2
     time "$@"
 }
 
@@ -40,34 +47,49 @@ source tests/scripts/programs.sh
 source tests/scripts/runner.sh
 source tests/scripts/long.sh
 
-quick() {
-    step run --lib --test ui --test stores --test calls --test tidy
-    step run --test api -- testing::
+# Starts a report with the requirements that this machine meets. `all` runs a test even so, which then fails.
+start_report_here() {
+    local met=(Redis)
+    if [ "$mode" = all ] || [ "$(id -u)" = 0 ]; then met+=(root); fi
+    if [ "$mode" = all ] || has_user_namespaces; then met+=("user namespaces"); fi
+    if [ "$mode" = all ] || has_fuse; then met+=("FUSE in a user namespace"); fi
+    if has_atomic_migration; then met+=("Redis 8.4 or Valkey 9"); fi
+    start_report "${met[@]}"
 }
 
-# Runs all tests of the selected packages, or passes the arguments to `cargo test`.
+build_suite() {
+    build_tests "${packages[@]}" "${with_servers[@]}" && build_tests "${packages[@]}"
+}
+
+# Runs all tests of the selected packages.
 suite() {
-    install_servers
-    if [ $# -gt 0 ]; then
-        cargo test "${packages[@]}" "$@"
-        return
-    fi
     # Incremental state makes a first build slower and much larger. It pays off for single tests, which keep it.
     export CARGO_INCREMENTAL=${CARGO_INCREMENTAL-0}
-    step cargo test "${packages[@]}" --no-run
-    # The doctests run even if a test has failed, so that one run reports every failure.
-    local failed=()
-    step run || failed+=(tests)
-    if [ "$(id -u)" = 0 ]; then
-        step cargo test "${packages[@]}" --test locking file::as_root -- --ignored || failed+=(file::as_root)
-    else
-        echo "SKIPPED: the tests in tests/locking/file/as_root.rs need root"
+    local binaries
+    binaries=$(step build_suite)
+    if [ "$mode" = all ] && [ "$(id -u)" != 0 ]; then
+        echo "test.sh: the tests in tests/locking/file/as_root.rs run through sudo"
+        sudo true || echo "test.sh: without sudo, they will fail" >&2
     fi
-    step cargo test "${packages[@]}" --doc --no-fail-fast || failed+=(doctests)
-    [ ${#failed[@]} = 0 ] || {
-        echo "test.sh: these steps failed: ${failed[*]}" >&2
-        exit 1
-    }
+    start_report_here
+    step run_tests --skip soak:: --skip soaks:: <<<"$binaries"
+    # A soak has TTLs of a fraction of a second. Beside other tests, it would get too little done to check anything.
+    [ "$mode" != all ] || side_by_side=1 step run_tests soak:: soaks:: <<<"$binaries"
+    step run_doctests "${packages[@]}"
+    finish_report
+}
+
+# suite_or_selection CARGO_ARGUMENTS..
+suite_or_selection() {
+    install_servers
+    if [ $# = 0 ]; then
+        suite
+        return
+    fi
+    cargo test "${packages[@]}" "$@"
+    # Arguments that name no target also apply to the binaries that Cargo leaves out.
+    local target=' --(test|lib|doc|bins?|examples?)[ =]'
+    [[ " $* " =~ $target ]] || cargo test "${packages[@]}" "${with_servers[@]}" "$@"
 }
 
 ui() {
@@ -81,6 +103,15 @@ ui() {
     step cargo test "${packages[@]}" --test page "$@" -- --test-threads 2
 }
 
+# run_with_servers FILTERS..
+run_with_servers() {
+    local binaries
+    binaries=$(build_tests "${packages[@]}" --test locking --test servers) || return
+    start_report_here
+    run_tests "$@" <<<"$binaries"
+    finish_report
+}
+
 on_versions() {
     [ $# -gt 0 ] || set -- "${versions[@]}"
     local name programs failed=()
@@ -90,12 +121,12 @@ on_versions() {
         if [[ $name = postgresql* ]]; then
             install_version "$name" initdb
             DISTLOCK_TEST_POSTGRES=$programs \
-                step run --test locking --test servers -- postgres:: postgres_connecting:: postgres_soak:: every_store:: read_write:: ||
+                step run_with_servers postgres:: postgres_connecting:: postgres_soak:: every_store:: read_write:: ||
                 failed+=("$name")
         else
             install_version "$name" "${name%%=*}"
             DISTLOCK_TEST_SERVER=$programs/${name%%=*} \
-                step run --test locking --test servers -- store_contract:: waiting:: lease:: connecting:: cluster:: sentinel:: read_write:: \
+                step run_with_servers store_contract:: waiting:: lease:: connecting:: cluster:: sentinel:: read_write:: \
                 --skip postgres ||
                 failed+=("$name")
         fi
@@ -106,16 +137,22 @@ on_versions() {
     }
 }
 
-case "${1-}" in
+for argument; do
+    case $argument in
+        --help | -h) usage; exit ;;
+    esac
+done
+mode=${1-}
+case $mode in
     all | ui | long) packages=("${whole_workspace[@]}") ;;
 esac
-case "${1-}" in
-    all) shift; suite "$@" ;;
-    quick) quick ;;
+case $mode in
+    all) shift; suite_or_selection "$@" ;;
+    quick) echo 'test.sh: running `cargo test`, which replaces `quick`' >&2; cargo test ;;
     ui) shift; ui "$@" ;;
     minimums) tests/packaging/minimums.sh ;;
     dependencies) cargo_deny check bans licenses sources ;;
     long) shift; long "$@" ;;
     versions) shift; on_versions "$@" ;;
-    *) suite "$@" ;;
+    *) suite_or_selection "$@" ;;
 esac

@@ -76,7 +76,7 @@ page!(
     "../docs/idempotency.md"
 );
 page!(
-    #[cfg(any(not(doctest), feature = "axum"))]
+    #[cfg(any(not(doctest), all(feature = "axum", feature = "testing")))]
     testing,
     "../docs/testing.md"
 );

@@ -25,7 +25,7 @@ is_installed() {
 
 apt_is_updated=
 apt_install() {
-    [ -n "$apt_is_updated" ] || as_root apt-get update -q
+    [ -n "$apt_is_updated" ] || as_root apt-get update -q || return
     apt_is_updated=yes
     # The tests start their own servers, so keep the PostgreSQL package from creating and starting a system cluster.
     local setting=/etc/postgresql-common/createcluster.d/distlock-tests.conf status=0
@@ -35,7 +35,19 @@ apt_install() {
     fi
     as_root env DEBIAN_FRONTEND=noninteractive apt-get install -y -q --no-install-recommends "$@" || status=$?
     [ "$1" != postgresql ] || as_root rm "$setting"
+    case $1 in
+        redis-server | postgresql | pgbouncer) disable_service "$1" ;;
+    esac
     return $status
+}
+
+# disable_service NAME
+# apt starts and enables the service of a package that it installs. dnf and brew do not.
+disable_service() {
+    [ -e "/etc/init.d/$1" ] || return 0
+    as_root invoke-rc.d "$1" stop
+    as_root update-rc.d "$1" disable
+    ! command -v systemctl >/dev/null || as_root systemctl disable "$1"
 }
 
 # install PROGRAM HINT APT_PACKAGES DNF_PACKAGES BREW_PACKAGES
@@ -49,7 +61,7 @@ install() {
         ! may_install "$4 with dnf, as root" || as_root dnf install -y $4
     elif command -v brew >/dev/null; then
         ! may_install "$5 with brew" || brew install $5
-    fi
+    fi || true # The next check names the program.
     is_installed "$1" || {
         echo "test.sh: the tests need the program $1: install $2, then run ./test.sh again" >&2
         exit 1
@@ -74,7 +86,17 @@ install_servers() {
     # The file store's tests watch its system calls, and make them fail.
     [ "$(uname)" != Linux ] || install strace strace strace strace strace
     # They also mount a directory through FUSE.
-    [ "$(uname)" != Linux ] || install bindfs bindfs bindfs bindfs bindfs
+    ! has_fuse || install bindfs bindfs bindfs bindfs bindfs
+}
+
+# Containers and Ubuntu 24.04 deny these by default.
+has_user_namespaces() { unshare --map-root-user --mount true 2>/dev/null; }
+has_fuse() { has_user_namespaces && (: </dev/fuse) 2>/dev/null && [ -w /dev/fuse ]; }
+
+# Redis 8.4 and Valkey 9 can move a slot of a cluster in one step. Valkey 8 has no version 8.4.
+has_atomic_migration() {
+    [[ $("${DISTLOCK_TEST_SERVER:-redis-server}" --version) =~ v=([0-9]+)\.([0-9]+) ]] &&
+        ((BASH_REMATCH[1] * 100 + BASH_REMATCH[2] >= 804))
 }
 
 # Prints the directory for a version of a server or a tool.

@@ -10,6 +10,7 @@ mod metrics;
 mod packages;
 mod pages;
 mod public_api;
+mod runner;
 mod scripts;
 mod workflow;
 

@@ -14,12 +14,22 @@ const WRITTEN_BY: &str = "tests/ui/mistakes/compiler.txt";
 
 #[test]
 fn every_mistake_gets_its_message() {
+    check_files(|name| name != "drivers");
+}
+
+#[test]
+#[cfg_attr(not(feature = "sqlx"), ignore = "needs the `sqlx` feature")]
+fn an_unknown_database_driver_gets_its_message() {
+    check_files(|name| name == "drivers");
+}
+
+fn check_files(is_selected: fn(&str) -> bool) {
     let version = Command::new(RUSTC[0]).arg("--version").output().unwrap().stdout;
     let is_same_compiler = fs::read(WRITTEN_BY).unwrap() == version;
     let mut differences = Vec::new();
     for entry in fs::read_dir("tests/ui/mistakes").expect("the mistakes are in tests/ui/mistakes") {
         let name = entry.unwrap().file_name().into_string().unwrap();
-        let Some(name) = name.strip_suffix(".rs") else { continue };
+        let Some(name) = name.strip_suffix(".rs").filter(|name| is_selected(name)) else { continue };
         let golden = format!("tests/ui/mistakes/{name}.stderr");
         let messages = messages(&format!("tests/ui/mistakes/{name}.rs"));
         if std::env::var_os("UPDATE_MESSAGES").is_some() {

@@ -45,6 +45,7 @@ fn quickstart_runs_without_a_server_and_cleans_up() {
 }
 
 #[test]
+#[ignore = "needs Redis; ./test.sh runs the tests with servers"]
 fn quickstart_runs_on_redis() {
     let server = RedisServer::start();
     let (success, text, errors) = run(example("quickstart").env("DISTLOCK_URL", server.url()));
@@ -82,6 +83,7 @@ fn guard_releases_its_lock() {
 }
 
 #[test]
+#[ignore = "needs Redis; ./test.sh runs the tests with servers"]
 fn transfer_loses_no_cent_in_either_direction() {
     let server = RedisServer::start();
     for url in ["memory://", &server.url()] {
@@ -91,6 +93,7 @@ fn transfer_loses_no_cent_in_either_direction() {
 }
 
 #[test]
+#[ignore = "needs Redis; ./test.sh runs the tests with servers"]
 fn the_provider_has_five_requests_at_a_time() {
     let server = RedisServer::start();
     for url in ["memory://".to_owned(), server.url()] {
@@ -102,6 +105,7 @@ fn the_provider_has_five_requests_at_a_time() {
 }
 
 #[tokio::test]
+#[ignore = "needs Redis; ./test.sh runs the tests with servers"]
 async fn the_provider_shares_its_permits_with_other_processes() {
     let server = RedisServer::start();
     let locks = distlock::LockManager::connect(server.url()).await.unwrap();

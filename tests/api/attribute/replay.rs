@@ -275,6 +275,7 @@ async fn record(server: &RedisServer) -> (String, Vec<String>) {
 }
 
 #[tokio::test]
+#[ignore = "needs Redis; ./test.sh runs the tests with servers"]
 async fn a_record_holds_only_hashes_of_the_request() {
     let server = RedisServer::start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
@@ -302,6 +303,7 @@ async fn after_record(
 }
 
 #[tokio::test]
+#[ignore = "needs Redis; ./test.sh runs the tests with servers"]
 async fn a_record_with_a_clear_text_fingerprint_is_replayed_only_if_the_text_matches() {
     let server = &RedisServer::start();
     // These payloads are what a6d71e3 stores.
@@ -324,6 +326,7 @@ struct Pinned {
 
 /// A change to the hashes would keep the next version from replaying today's records.
 #[tokio::test]
+#[ignore = "needs Redis; ./test.sh runs the tests with servers"]
 async fn the_hashes_of_stored_records_still_match() {
     let server = &RedisServer::start();
     let scheme = "e531b08e4c5a26b7b1c19a317b1ee8da32feffc51903a09908c4e114b9504d8d";
@@ -399,6 +402,7 @@ async fn cached_list() -> Outcome<Vec<u32>> {
 }
 
 #[tokio::test]
+#[ignore = "needs Redis; ./test.sh runs the tests with servers"]
 async fn recompute_runs_once_for_all_callers_of_all_managers() {
     let server = RedisServer::start();
     let connect = async || LockManager::connect(&server.url()).await.unwrap();

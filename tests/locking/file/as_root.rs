@@ -1,5 +1,4 @@
-//! What takes two users, and therefore root. `./test.sh` runs these tests if it is root, and otherwise reports them as
-//! skipped.
+//! What takes two users, and therefore root.
 
 use std::{
     fs::{self, Permissions},

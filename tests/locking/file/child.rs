@@ -47,7 +47,8 @@ fn is_rerun(test: &str, shell: &[&str], setup: &str) -> bool {
     }
     let mut command = Command::new(shell[0]);
     command.args(&shell[1..]).args(["-c", &format!(r#"{setup} && exec "$0" "$@""#)]);
-    command.arg(env::current_exe().unwrap()).args(["--exact", &format!("file::{test}")]).env(IS_RERUN, "1");
+    command.arg(env::current_exe().unwrap()).args(["--include-ignored", "--exact", &format!("file::{test}")]);
+    command.env(IS_RERUN, "1");
     let output = command.output().unwrap_or_else(|error| panic!("failed to start {command:?}: {error}"));
     let (out, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success() && out.contains("1 passed"), "{out}{errors}");

@@ -42,6 +42,7 @@ async fn a_deleted_directory_comes_back_with_its_permissions_once_its_leases_hav
 }
 
 #[tokio::test]
+#[ignore = "needs user namespaces"]
 async fn a_directory_that_is_unmounted_or_moved_is_not_created_again() {
     if !child::has_own_mounts("cleaners::a_directory_that_is_unmounted_or_moved_is_not_created_again") {
         return;
@@ -66,6 +67,7 @@ async fn a_directory_that_is_unmounted_or_moved_is_not_created_again() {
 }
 
 #[tokio::test]
+#[ignore = "needs user namespaces"]
 async fn a_diagnosis_finds_a_private_tmp() {
     if !child::has_own_mounts("cleaners::a_diagnosis_finds_a_private_tmp") {
         return;

@@ -42,6 +42,7 @@ async fn run_once(locks: &LockManager, name: &str) -> Result<(), LockError> {
 }
 
 #[tokio::test]
+#[ignore = "needs user namespaces"]
 async fn work_that_could_not_be_recorded_does_not_start() {
     if !child::has_own_mounts("full_disk::work_that_could_not_be_recorded_does_not_start") {
         return;
@@ -64,6 +65,7 @@ async fn work_that_could_not_be_recorded_does_not_start() {
 }
 
 #[tokio::test]
+#[ignore = "needs user namespaces"]
 async fn a_new_process_finds_recorded_work() {
     if !child::has_own_mounts("full_disk::a_new_process_finds_recorded_work") {
         return;
@@ -79,6 +81,7 @@ async fn a_new_process_finds_recorded_work() {
 }
 
 #[tokio::test]
+#[ignore = "needs user namespaces"]
 async fn expired_records_make_room() {
     if !child::has_own_mounts("full_disk::expired_records_make_room") {
         return;

@@ -7,6 +7,7 @@ use test_support::TempDir;
 use super::{child, connect};
 
 #[tokio::test]
+#[ignore = "needs user namespaces"]
 async fn the_label_has_the_host_name_without_the_files_that_only_linux_has() {
     if !child::has_own_mounts("host_name::the_label_has_the_host_name_without_the_files_that_only_linux_has")
     {

@@ -60,6 +60,7 @@ fn assert_live_holder_keeps_its_key(holder: &str, caller: &str) {
 }
 
 #[test]
+#[ignore = "needs FUSE in a user namespace"]
 fn a_process_on_fuse_offers_no_proof() {
     if child::has_own_mounts("unshared_locks::a_process_on_fuse_offers_no_proof") {
         assert_live_holder_keeps_its_key("view", "disk");
@@ -68,6 +69,7 @@ fn a_process_on_fuse_offers_no_proof() {
 }
 
 #[test]
+#[ignore = "needs FUSE in a user namespace"]
 fn a_process_on_fuse_accepts_no_proof() {
     if child::has_own_mounts("unshared_locks::a_process_on_fuse_accepts_no_proof") {
         assert_live_holder_keeps_its_key("disk", "view");
@@ -91,6 +93,7 @@ fn a_process_whose_file_is_not_locked_accepts_no_proof() {
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn containers_that_share_a_bind_mount_take_over_from_each_other() {
     let directory = TempDir::new();
     child::shell(directory.path(), "mkdir volume first second");

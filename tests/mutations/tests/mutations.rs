@@ -32,10 +32,7 @@ fn every_guarantee_has_a_patch_and_every_patch_a_guarantee() {
 #[ignore = "run by `./test.sh long patches`"]
 fn every_patch_applies() {
     let root = root();
-    if tree::tracked(&root).is_none() {
-        println!("skipped: the sources are not a git checkout");
-        return;
-    }
+    assert!(tree::tracked(&root).is_some(), "this test needs a git checkout");
     let patches = patch::read_all(&root).unwrap();
     assert!(!patches.is_empty());
     let fault = |patch: &patch::Patch| {
@@ -48,10 +45,7 @@ fn every_patch_applies() {
 #[ignore = "run by `./test.sh long patches`"]
 fn every_patch_that_the_simulation_has_to_notice_applies() {
     let root = root();
-    if tree::tracked(&root).is_none() {
-        println!("skipped: the sources are not a git checkout");
-        return;
-    }
+    assert!(tree::tracked(&root).is_some(), "this test needs a git checkout");
     let names = variants::names(&root).unwrap();
     let fault = |name: &String| match variants::patch_of(&root, name) {
         Some(patch) => tree::check(&root, &patch).err().map(|fault| format!("{name}.patch: {fault}")),

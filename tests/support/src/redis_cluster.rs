@@ -284,32 +284,27 @@ impl RedisCluster {
         }
     }
 
-    /// Moves a slot with all its keys in one step, and waits until it has moved. Returns false if the servers
-    /// cannot do that, as before Valkey 9 and Redis 8.4.
+    /// Moves a slot with all its keys in one step, and waits until it has moved. Needs Valkey 9 or Redis 8.4.
     ///
     /// # Panics
     ///
     /// If a server does not answer, or the slot has not moved after half a minute.
-    pub async fn move_at_once(&self, slot: u16, from: usize, to: usize) -> bool {
+    pub async fn move_at_once(&self, slot: u16, from: usize, to: usize) {
         let (source, target) = (&self.servers[from], &self.servers[to]);
         let help: Vec<String> = source.command(&["CLUSTER", "HELP"]).await;
-        let knows = |word: &str| help.iter().any(|line| line.starts_with(word));
         let slot = slot.to_string();
-        if knows("MIGRATESLOTS") {
+        if help.iter().any(|line| line.starts_with("MIGRATESLOTS")) {
             let id = self.id_of(to).await;
             let words = ["CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", &slot, &slot, "NODE", &id];
             source.command::<()>(&words).await;
-        } else if knows("MIGRATION") {
-            target.command::<String>(&["CLUSTER", "MIGRATION", "IMPORT", &slot, &slot]).await;
         } else {
-            return false;
+            target.command::<String>(&["CLUSTER", "MIGRATION", "IMPORT", &slot, &slot]).await;
         }
         let end = Instant::now() + PATIENCE;
         while !self.all_know(to, &slot).await {
             assert!(Instant::now() < end, "the slot has not moved within {PATIENCE:?}");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        true
     }
 
     /// Whether every primary knows that this server has the slot.

@@ -1,0 +1,60 @@
+//! `./test.sh` reports every failure and every skip. A runner that lost one would hide it from all other checks.
+
+use std::{fs, process::Command};
+
+use crate::root;
+
+const TESTS: &str = r#"
+    #[test] fn passes() {}
+    #[test] fn fails() { panic!("the cause") }
+    #[test] fn crashes() { std::process::abort() }
+    #[test] #[ignore = "needs Redis; a hint"] fn passes_with_redis() {}
+    #[test] #[ignore = "needs Redis"] fn fails_with_redis() { panic!() }
+    #[test] #[ignore = "needs FUSE"] fn passes_elsewhere() { panic!() }
+    #[test] #[ignore = "long"] fn left_out() { panic!() }
+"#;
+
+/// Runs a Bash script in the repository's root. Returns whether it succeeded, and its output.
+fn bash(script: &str) -> (bool, String) {
+    let mut command = Command::new("bash");
+    command.args(["-euo", "pipefail", "-c", script]).env("scratch", env!("CARGO_TARGET_TMPDIR"));
+    let output = command.current_dir(root()).output().unwrap();
+    (output.status.success(), String::from_utf8([output.stderr, output.stdout].concat()).unwrap())
+}
+
+#[test]
+fn the_report_ends_with_the_names_of_skipped_and_failed_tests_and_the_counts() {
+    fs::write(concat!(env!("CARGO_TARGET_TMPDIR"), "/sample.rs"), TESTS).unwrap();
+    assert_eq!(bash(r#"rustc --test "$scratch/sample.rs" --out-dir "$scratch""#), (true, String::new()));
+    let run = |filter: &str| {
+        bash(&format!(
+            r#"source tests/scripts/runner.sh
+               start_report Redis
+               run_tests {filter} <<<"$scratch|$scratch/sample"
+               finish_report"#
+        ))
+    };
+    let ending = "
+SKIPPED: sample passes_elsewhere (needs FUSE)
+FAILED: sample crashes
+FAILED: sample fails
+FAILED: sample fails_with_redis
+2 passed, 3 failed, 1 skipped
+";
+    let (has_passed, output) = run("");
+    assert!(!has_passed && output.contains("the cause") && output.ends_with(ending), "{output}");
+    let (has_passed, output) = run("passes");
+    assert!(has_passed && output.ends_with("\n2 passed, 0 failed, 1 skipped\n"), "{output}");
+    assert!(!run("no_such_test").0);
+}
+
+#[test]
+fn a_program_that_cannot_be_installed_is_named() {
+    let (has_passed, output) = bash(
+        "source tests/scripts/programs.sh
+         apt-get() { return 100; }
+         as_root() { return 100; }
+         install missing-program Missing missing missing missing",
+    );
+    assert!(!has_passed && output.contains("the tests need the program missing-program"), "{output}");
+}
