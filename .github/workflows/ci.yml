@@ -6,7 +6,7 @@ on:
     branches: [main]
   pull_request:
   schedule:
-    # The weekly run finds new advisories, and mutation patches that no longer apply.
+    # The weekly run finds new advisories, failures with the newest dependencies, and mutation patches that no longer apply.
     - cron: "17 5 * * 1"
 
 env:
@@ -79,12 +79,16 @@ jobs:
           rustup default "$LINT_TOOLCHAIN"
       - run: ./test.sh long ${{ matrix.part }}
 
-  # Almost any change to the core moves some mutation patch, so a stale patch does not block a pull request.
-  patches:
+  # Almost any change to the core moves some mutation patch, and a dependency can change at any time. Neither blocks a pull request.
+  weekly:
     if: github.event_name == 'schedule'
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [newest, patches]
     runs-on: ubuntu-latest
     timeout-minutes: 45
     steps:
       - uses: actions/checkout@v6
       - run: rustup update stable --no-self-update
-      - run: ./test.sh long patches
+      - run: ./test.sh long ${{ matrix.part }}

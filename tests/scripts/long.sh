@@ -141,6 +141,15 @@ long_package() {
 }
 # The README's install commands, in a project with an old lock file.
 long_install() { tests/packaging/install.sh; }
+# The suite with the newest version of every dependency, which is what a new project gets.
+long_newest() {
+    local copy=target/newest-dependencies
+    mkdir -p "$copy"
+    find "$copy" -mindepth 1 -maxdepth 1 ! -name target -exec rm -rf {} +
+    tar -c --exclude target --exclude .git . | tar -x -C "$copy"
+    cargo update --manifest-path "$copy/Cargo.toml"
+    "$copy/test.sh"
+}
 # The oldest compilers that the manifests name. The `sqlx` feature needs a newer one than the rest.
 long_msrv() {
     rust_version_in() { sed -n 's/^rust-version = "\(.*\)"/\1/p' "$1"; }
