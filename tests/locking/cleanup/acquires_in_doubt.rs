@@ -7,6 +7,7 @@ use test_support::{Proxy, RedisServer, eventually};
 use tokio::{io::AsyncWriteExt, net::TcpStream};
 
 use super::{SOON, TTL, is_freed, poll_once};
+use crate::lease::long_timeouts;
 
 /// The reply is lost while the caller waits. The acquire is sent again, and its validity counts from the
 /// first time.
@@ -14,9 +15,9 @@ use super::{SOON, TTL, is_freed, poll_once};
 async fn a_repeated_acquire_recognises_its_own_token() {
     let server = RedisServer::start();
     let proxy = Proxy::to(server.port()).await;
-    let locks = LockManager::builder().url(proxy.url()).ttl(Duration::from_secs(3)).connect().await.unwrap();
+    let locks = long_timeouts::builder(&proxy.url()).ttl(Duration::from_secs(10)).connect().await.unwrap();
     proxy.let_replies_flow(false);
-    let call = tokio::spawn(locks.lock("k").acquire());
+    let call = tokio::spawn(locks.lock("k").renew(false).acquire());
     eventually(SOON, || async { server.has("lock:k").await }).await;
     tokio::time::sleep(Duration::from_millis(200)).await;
     proxy.let_replies_flow(true);

@@ -5,15 +5,14 @@ use std::{
     future::pending,
     panic::AssertUnwindSafe,
     process::{Command, Stdio},
-    time::Duration,
 };
 
 use distlock::{LockError, LockManager, distributed_lock};
 use futures_util::FutureExt;
 use test_support::{RedisServer, eventually};
-use tokio::time::timeout;
 
 use super::{SOON, is_freed, manager};
+use crate::lease::long_timeouts;
 
 #[derive(Debug)]
 struct Refused;
@@ -122,8 +121,13 @@ async fn job() -> Result<(), LockError> {
 #[ignore = "a child process of another test"]
 async fn helper_program() {
     let Ok(url) = env::var("PROGRAM_URL") else { return };
-    distlock::set_default(LockManager::connect(url).await.unwrap());
-    assert!(timeout(Duration::from_millis(500), job()).await.is_err());
+    let locks = long_timeouts::connect(&url).await.unwrap();
+    distlock::set_default(locks.clone());
+    tokio::select! {
+        biased;
+        result = job() => panic!("{result:?}"),
+        () = eventually(SOON, async || locks.inspect("job").await.unwrap().is_some()) => {}
+    }
     distlock::shutdown().await;
 }
 

@@ -7,6 +7,7 @@ use test_support::{Proxy, RedisServer, eventually};
 use tokio::runtime::{Builder, Runtime};
 
 use super::{SOON, is_freed, manager};
+use crate::lease::long_timeouts;
 
 const SHORT_WAIT: Duration = Duration::from_millis(100);
 
@@ -43,7 +44,7 @@ fn a_call_that_was_dropped_before_its_reply_leaves_no_key_when_its_runtime_idles
         let server = RedisServer::start();
         let (idle, network) = (current_thread(), Runtime::new().unwrap());
         let proxy = network.block_on(Proxy::to(server.port()));
-        let locks = idle.block_on(manager(proxy.url() + "?response_timeout=1m"));
+        let locks = idle.block_on(manager(proxy.url()));
         proxy.let_replies_flow(false);
         idle.block_on(async {
             tokio::select! {
@@ -83,7 +84,7 @@ fn waits_leave_the_queue_when_their_runtimes_end() {
     let server = RedisServer::start();
     let driven = current_thread();
     let _held = driven.block_on(async { manager(server.url()).await.lock("k").acquire().await.unwrap() });
-    let locks = LockManager::builder().url(server.url()).build().unwrap();
+    let locks = long_timeouts::builder(&server.url()).build().unwrap();
     for _ in 0..5 {
         current_thread().block_on(times_out(&locks, 1));
     }

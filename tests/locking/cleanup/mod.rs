@@ -10,6 +10,8 @@ use std::{
 use distlock::LockManager;
 use test_support::{RedisServer, eventually};
 
+use crate::lease::long_timeouts;
+
 mod acquires_in_doubt;
 mod drain;
 mod dropped_futures;
@@ -26,10 +28,11 @@ mod subscribers;
 
 /// Longer than any of these tests takes: a key that is gone was released.
 const TTL: Duration = Duration::from_secs(600);
+/// The limit for a single step. It is shorter than the 10 s after which a leftover wait queue expires.
 const SOON: Duration = Duration::from_secs(5);
 
 async fn manager(url: String) -> LockManager {
-    LockManager::builder().url(url).ttl(TTL).connect().await.unwrap()
+    long_timeouts::builder(&url).ttl(TTL).connect().await.unwrap()
 }
 
 async fn is_freed(server: &RedisServer) {

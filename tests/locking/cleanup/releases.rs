@@ -11,7 +11,10 @@ use test_support::{Proxy, RedisServer, eventually};
 use tokio::task::coop::consume_budget;
 
 use super::{SOON, TTL, is_freed, manager};
-use crate::altered_store::{AlteredStore, Operation};
+use crate::{
+    altered_store::{AlteredStore, Operation},
+    lease::long_timeouts,
+};
 
 #[tokio::test]
 async fn a_failed_release_is_repeated_and_the_call_returns_its_value() {
@@ -37,7 +40,7 @@ async fn a_failed_release_is_repeated_and_the_call_returns_its_value() {
 async fn a_release_that_fails_until_its_ttl_is_over_is_counted() {
     for release in [Release::Confirmed, Release::Background] {
         let mut server = RedisServer::start();
-        let locks = LockManager::builder().url(server.url()).ttl(Duration::from_secs(2));
+        let locks = long_timeouts::builder(&server.url()).ttl(Duration::from_secs(2));
         let locks = locks.connect().await.unwrap();
         let (server_ref, start) = (&mut server, Instant::now());
         locks.lock("k").release(release).run(async { server_ref.stop() }).await.unwrap();
@@ -109,23 +112,34 @@ async fn unanswered_releases_delay_no_other_and_are_given_up_after_their_ttl() {
 /// again. Renewals would wait, too.
 #[tokio::test]
 async fn many_guards_that_are_dropped_at_once_are_released_by_one_command_each() {
+    const GUARDS: u64 = 2_000;
     let server = RedisServer::start();
-    for guards in [2_000, 20_000] {
-        let locks = LockManager::connect(server.url()).await.unwrap();
-        let mut held = Vec::new();
-        for many in 0..guards / 100 {
-            // No renewal is due meanwhile.
-            let lock = |number| locks.lock(format!("order:{many}:{number}")).ttl(Duration::from_secs(600));
-            held.extend(try_join_all((0..100).map(|number| lock(number).acquire())).await.unwrap());
-        }
-        let kept = locks.lock("kept").ttl(Duration::from_secs(2)).acquire().await.unwrap();
-        let releases = async || server.calls(&["eval", "evalsha"]).await;
-        let before = releases().await;
-        drop(held);
-        eventually(6 * SOON, async || server.command::<u64>(&["DBSIZE"]).await == 1).await;
-        let sent = releases().await - before;
-        assert!(sent <= guards + guards / 10, "{sent} commands for {guards} guards");
-        assert_eq!(locks.failed_releases(), 0);
-        kept.release().await.expect("it was renewed");
-    }
+    let proxy = Proxy::to(server.port()).await;
+    let locks = manager(proxy.url()).await;
+    // The first release loads its script.
+    locks.lock("first").run(async {}).await.unwrap();
+    let acquires = (0..GUARDS).map(|number| locks.lock(format!("order:{number}")).acquire());
+    let held = try_join_all(acquires).await.unwrap();
+    let kept = locks.lock("kept").acquire().await.unwrap();
+    let releases = async || server.calls(&["eval", "evalsha"]).await;
+    let unreleased = async || server.command::<u64>(&["DBSIZE"]).await - 1;
+    let before = releases().await;
+
+    proxy.let_replies_flow(false);
+    drop(held);
+    let dropped = Instant::now();
+    eventually(6 * SOON, async || unreleased().await < GUARDS).await;
+    // Releases beyond the limit would arrive during this time.
+    tokio::time::sleep(Duration::from_millis(200)).await;
+    let in_flight = GUARDS - unreleased().await;
+    // The limit starts at 128, and doubles after every 250 ms without a reply.
+    let doublings = (dropped.elapsed().as_millis() / 250).min(4);
+    assert!(in_flight <= 128 << doublings, "{in_flight} releases in flight");
+
+    proxy.let_replies_flow(true);
+    kept.renew().await.unwrap();
+    eventually(6 * SOON, async || unreleased().await == 0).await;
+    let sent = releases().await - before;
+    assert!(sent <= GUARDS + GUARDS / 10, "{sent} commands for {GUARDS} guards");
+    assert_eq!(locks.failed_releases(), 0);
 }

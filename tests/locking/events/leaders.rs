@@ -11,6 +11,7 @@ use tokio::{
 use tracing::Level;
 
 use super::{recorder::Recorder, run, run_paused};
+use crate::lease::long_timeouts;
 
 const STARTED: &str = "leader term started";
 const ENDED: &str = "leader term ended";
@@ -125,7 +126,7 @@ fn leaving_the_election_is_an_error_unless_the_manager_was_shut_down() {
 
 /// Starts a candidate with a separate manager, as in another process.
 async fn spawn_candidate(url: &str) -> JoinHandle<Result<(), LockError>> {
-    let locks = LockManager::connect(url).await.unwrap();
+    let locks = long_timeouts::connect(url).await.unwrap();
     tokio::spawn(locks.lock("scheduler").ttl(SECOND).lead(|_| pending()))
 }
 

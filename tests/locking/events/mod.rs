@@ -19,7 +19,7 @@ mod spans;
 mod table;
 mod wavering_store;
 
-const SOON: Duration = Duration::from_secs(5);
+const SOON: Duration = Duration::from_secs(20);
 
 /// Runs a future on one thread, which is the recorder's.
 fn run<F: Future>(future: F) -> F::Output {

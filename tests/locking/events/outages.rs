@@ -9,6 +9,7 @@ use tokio::time::sleep;
 use tracing::Level;
 
 use super::{SOON, recorder::Recorder, run};
+use crate::lease::long_timeouts;
 
 const DOWN: &str = "lock server is unavailable";
 const UP: &str = "lock server is available again";
@@ -20,7 +21,7 @@ fn an_outage_is_reported_once_with_the_address_and_without_credentials() {
     run(async {
         server.command::<()>(&["ACL", "SETUSER", "app", "on", ">hunter2", "~*", "&*", "+@all"]).await;
         let url = server.url().replace("redis://", "redis://app:hunter2@");
-        let locks = LockManager::connect(url).await.unwrap();
+        let locks = long_timeouts::connect(&url).await.unwrap();
         server.stop();
         for _ in 0..3 {
             locks.lock("k").acquire().await.unwrap_err();
@@ -88,14 +89,14 @@ fn a_connection_that_the_server_closes_is_no_outage() {
     let (recorder, _guard) = Recorder::start();
     let server = RedisServer::start();
     run(async {
-        let locks = LockManager::connect(server.url()).await.unwrap();
+        let locks = long_timeouts::connect(&server.url()).await.unwrap();
         for _ in 0..3 {
             locks.lock("k").acquire().await.unwrap().release().await.unwrap();
             server.close_connections().await;
         }
         // The same under a command.
         let proxy = Proxy::to(server.port()).await;
-        let locks = LockManager::connect(proxy.url() + "?response_timeout=1m").await.unwrap();
+        let locks = long_timeouts::connect(&proxy.url()).await.unwrap();
         proxy.let_requests_flow(false);
         let call = tokio::spawn(locks.lock("k").acquire());
         eventually(SOON, async || !proxy.requests_held_back().is_empty()).await;
@@ -113,12 +114,13 @@ fn a_node_of_a_quorum_is_reported_by_the_quorum_alone() {
     run(async {
         let hosts: Vec<_> = servers.iter().map(|server| format!("127.0.0.1:{}", server.port())).collect();
         let url = format!("redlock://{}", hosts.join(","));
-        let locks = LockManager::builder().url(url).restart_delay(Duration::ZERO).connect().await.unwrap();
+        let locks = long_timeouts::builder(&url).restart_delay(Duration::ZERO).connect().await.unwrap();
         servers[0].stop();
         for _ in 0..3 {
             locks.lock("k").acquire().await.unwrap().release().await.unwrap();
             sleep(Duration::from_millis(100)).await;
         }
+        eventually(SOON, async || recorder.has("Redlock node is unavailable; skipping it")).await;
         servers[0].restart();
         eventually(SOON, async || recorder.has("Redlock node is available again")).await;
     });

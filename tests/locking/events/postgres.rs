@@ -10,6 +10,7 @@ use tokio_postgres::Client;
 use tracing::Level;
 
 use super::{recorder::Recorder, run};
+use crate::lease::long_timeouts;
 
 #[test]
 fn an_unknown_url_parameter_is_reported_without_its_value() {
@@ -35,7 +36,7 @@ fn a_failed_sweep_is_reported_and_locks_keep_working() {
         let failing_sweep = "CREATE OR REPLACE FUNCTION distlock.sweep_4(moment timestamptz) RETURNS boolean
             LANGUAGE plpgsql AS $$ BEGIN RAISE 'the disk is full'; END $$";
         server.execute(failing_sweep).await;
-        let locks = LockManager::connect(server.url()).await.unwrap();
+        let locks = long_timeouts::connect(&server.url()).await.unwrap();
         eventually(Duration::from_secs(20), async || recorder.has(FAILED)).await;
         locks.lock("k").run(async {}).await.unwrap();
     });
@@ -81,7 +82,7 @@ fn a_success_is_reported_if_it_does_not_match_its_commit() {
         warnings
     };
     run(async {
-        let (locks, client) = (LockManager::connect(server.url()).await.unwrap(), server.client().await);
+        let (locks, client) = (long_timeouts::connect(&server.url()).await.unwrap(), server.client().await);
         for (json, expected) in [
             (None, &[NO_RECORD][..]),
             (Some(r#"{"cents":5}"#), &[]),
@@ -106,7 +107,7 @@ fn a_restart_after_the_last_ticket_is_reported() {
     let (recorder, _guard) = Recorder::start();
     let mut server = PostgresServer::start();
     run(async {
-        let locks = LockManager::connect(server.url()).await.unwrap();
+        let locks = long_timeouts::connect(&server.url()).await.unwrap();
         let lock = locks.lock("job").once(Duration::from_secs(60)).acquire().await.unwrap();
         drop(lock.ticket());
         server.stop();
@@ -134,7 +135,7 @@ fn a_failed_notification_is_reported_and_fails_no_release() {
             .await;
         let url = format!("postgres://app:app@127.0.0.1:{}/postgres", server.port());
         let (one, other) =
-            (LockManager::connect(&url).await.unwrap(), LockManager::connect(&url).await.unwrap());
+            (long_timeouts::connect(&url).await.unwrap(), long_timeouts::connect(&url).await.unwrap());
         let held = one.lock("k").acquire().await.unwrap();
         let waiter = tokio::spawn(other.lock("k").wait_forever().acquire());
         let is_queued = async || server.value::<bool>("SELECT EXISTS (SELECT FROM distlock.waiters)").await;
@@ -154,7 +155,8 @@ fn a_record_is_reported_if_its_checked_transaction_is_still_open() {
     let (recorder, _guard) = Recorder::start();
     let server = PostgresServer::start();
     run(async {
-        let (locks, mut client) = (LockManager::connect(server.url()).await.unwrap(), server.client().await);
+        let (locks, mut client) =
+            (long_timeouts::connect(&server.url()).await.unwrap(), server.client().await);
         for (way, warnings) in
             [("commit", 1), ("check", 1), ("ticket", 1), ("callee", 1), ("commit_done", 0), ("no check", 0)]
         {

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use distlock::{LockManager, Release};
+use distlock::Release;
 use test_support::{RedisServer, eventually, in_time};
 
 use super::{SOON, recorder::Recorder, run};
+use crate::lease::long_timeouts;
 
-const TTL: Duration = Duration::from_millis(500);
+const TTL: Duration = Duration::from_secs(2);
 
 /// Notes the owner token of the key's holder, as the server has it.
 async fn note_owner(server: &RedisServer, owners: &mut Vec<String>) {
@@ -23,12 +24,12 @@ fn no_event_and_no_span_shows_an_owner_token() {
     let mut server = RedisServer::start();
     let mut owners = Vec::new();
     run(async {
-        let locks = LockManager::connect(server.url()).await.unwrap();
+        let locks = long_timeouts::connect(&server.url()).await.unwrap();
         let lock = locks.lock("k").ttl(TTL);
         // Released after a hand-over to a waiter of another process, and in the background.
         let guard = lock.clone().fenced().acquire().await.unwrap();
         note_owner(&server, &mut owners).await;
-        let others = LockManager::connect(server.url()).await.unwrap();
+        let others = long_timeouts::connect(&server.url()).await.unwrap();
         let waiter = tokio::spawn(others.lock("k").wait_forever().release(Release::Background).acquire());
         eventually(SOON, async || server.wait_queue_of("lock:k").await.is_some()).await;
         guard.release().await.unwrap();

@@ -5,13 +5,14 @@ use std::{
     sync::Mutex,
 };
 
-use distlock::{
-    Key, LockManager, LockManagerBuilder, MemoryStore, PostgresStore, RedisStore, Store, store::FileStore,
-};
+use distlock::{Key, LockManager, LockManagerBuilder, MemoryStore, PostgresStore, Store, store::FileStore};
 use test_support::{PgBouncer, PostgresServer, RedisServer, TempDir};
 
 use super::{LONG, TIMEOUT};
-use crate::file::format::{EMPTY_SHARD, bytes};
+use crate::{
+    file::format::{EMPTY_SHARD, bytes},
+    lease::long_timeouts,
+};
 
 /// An empty store that belongs to one test.
 pub(crate) enum Fixture {
@@ -82,7 +83,7 @@ impl Fixture {
         match self {
             Self::Memory(store) => Box::new(store.clone()),
             Self::File(..) => Box::new(FileStore::open(&url()).unwrap()),
-            Self::Redis(_) => Box::new(RedisStore::open(&url()).unwrap()),
+            Self::Redis(_) => Box::new(long_timeouts::open(&self.url()).unwrap()),
             Self::Postgres(..) => Box::new(PostgresStore::open(&url()).unwrap()),
         }
     }

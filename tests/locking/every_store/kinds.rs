@@ -5,7 +5,7 @@ use std::{future::pending, ops::ControlFlow, time::Duration};
 use distlock::{LockError, LockManager};
 use tokio::sync::mpsc;
 
-use super::{LONG, SHORT_TTL, TIMEOUT, await_waiters, fixture::Fixture, holder_of};
+use super::{LONG, SHORT_TTL, TIMEOUT, await_waiters, between_arrivals, fixture::Fixture, holder_of};
 
 on_every_store!(fencing_tokens_increase_across_managers_and_after_a_loss);
 async fn fencing_tokens_increase_across_managers_and_after_a_loss(store: Fixture) {
@@ -68,6 +68,7 @@ async fn a_semaphore_admits_one_waiter_for_each_released_permit(store: Fixture) 
 
     let first = tokio::spawn(provider(&two).wait_forever().acquire());
     await_waiters(&one, "provider", 1).await;
+    between_arrivals().await;
     let second = tokio::spawn(provider(&three).wait_forever().acquire());
     await_waiters(&one, "provider", 2).await;
     let labels = async || {

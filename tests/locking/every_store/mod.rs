@@ -24,7 +24,7 @@ macro_rules! on_every_store {
             #[tokio::test]
             async fn $store() {
                 let test = Box::pin(super::$test(crate::every_store::fixture::Fixture::$store()));
-                test_support::in_time(crate::every_store::TIMEOUT * 3, test).await;
+                test_support::in_time(crate::every_store::TIMEOUT * 6, test).await;
             }
         )+}
     };

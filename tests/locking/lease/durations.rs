@@ -5,11 +5,11 @@ use std::{
     time::Duration,
 };
 
-use distlock::{Key, LockManager, LostReason, OwnerToken, RedisStore, Store};
+use distlock::{Key, LockManager, LostReason, OwnerToken, Store};
 use test_support::RedisServer;
 use tokio::time::{Instant, sleep};
 
-use super::{A_DAY, lost};
+use super::{A_DAY, long_timeouts, lost};
 use crate::altered_store::{AlteredStore, Operation};
 
 #[tokio::test(start_paused = true)]
@@ -39,7 +39,7 @@ async fn at_least_keeps_the_key_without_delaying_the_return() {
 async fn a_command_that_comes_late_does_not_prolong_at_least() {
     const REST: Duration = Duration::from_secs(5);
     let server = RedisServer::start();
-    let store = RedisStore::open(&server.url()).unwrap();
+    let store = long_timeouts::open(&server.url()).unwrap();
     let (key, owner, ttl) = (Key::new("lock", "job").unwrap(), OwnerToken::random(), REST * 6);
     store.acquire(&key, &owner, ttl, false).await.unwrap();
     // The second one is sent again.

@@ -6,15 +6,14 @@ use std::{
 };
 
 use distlock::{
-    Holder, HolderKind, HolderStream, LockError, LockManager, MemoryStore, OwnerToken, RedisStore, Store,
-    StoreErrorKind,
+    Holder, HolderKind, HolderStream, LockError, LockManager, MemoryStore, OwnerToken, Store, StoreErrorKind,
 };
 use test_support::{RedisServer, eventually, in_time};
 
-use super::SOON;
+use super::{SOON, long_timeouts};
 
 fn locks_of(server: &RedisServer, owner: &str) -> LockManager {
-    LockManager::builder().url(server.url()).owner(owner).build().unwrap()
+    long_timeouts::builder(&server.url()).owner(owner).build().unwrap()
 }
 
 async fn all(mut holders: HolderStream) -> Vec<Holder> {
@@ -143,7 +142,7 @@ fn a_label_that_is_none_is_refused_before_anything_is_sent() {
 async fn a_list_has_the_held_keys_of_the_namespace_that_begin_with_the_prefix() {
     let server = RedisServer::start();
     let (locks, others) = (locks_of(&server, "pod-7"), locks_of(&server, "pod-8"));
-    let shop = LockManager::builder().url(server.url()).namespace("shop").build().unwrap();
+    let shop = long_timeouts::builder(&server.url()).namespace("shop").build().unwrap();
     let keys = ["a*b", "a\u{1f}", "a\u{1f}\u{1f}b", "order:1", "order:2", "order[1]", "{a}:1"];
     let mut guards = vec![shop.lock("order:9").acquire().await.unwrap()];
     for key in keys {
@@ -173,7 +172,7 @@ async fn a_list_has_the_held_keys_of_the_namespace_that_begin_with_the_prefix() 
     assert_eq!(names(&all(others.list("a\u{1f}")).await), ["a\u{1f}", "a\u{1f}\u{1f}b"]);
     assert_eq!(names(&all(others.list("none")).await), [""; 0]);
     // Without a namespace, what the application has set is not a lock.
-    let bare = LockManager::builder().url(server.url()).namespace("").build().unwrap();
+    let bare = long_timeouts::builder(&server.url()).namespace("").build().unwrap();
     server.command::<()>(&["SET", "session", "x"]).await;
     let of_bare = all(bare.list("")).await;
     let keys: BTreeSet<_> = names(&of_bare).into_iter().collect();
@@ -202,7 +201,7 @@ async fn a_list_of_many_keys_is_read_in_pages() {
     drop(holders);
     assert!(server.calls(&["scan"]).await <= 2, "a list reads no further than it is asked");
     let (mut found, mut pages) = (BTreeSet::new(), 0);
-    let mut list = RedisStore::open(&server.url()).unwrap().list("lock", "");
+    let mut list = long_timeouts::open(&server.url()).unwrap().list("lock", "");
     while let Some(page) = in_time(SOON, list.next_page()).await.unwrap() {
         assert!(page.len() <= LONGEST_PAGE, "{} holders are in memory at a time", page.len());
         assert!(page.iter().all(|holder| holder.remaining.is_none()), "they have no expiry");
@@ -234,7 +233,7 @@ async fn a_user_that_may_not_name_or_list_locks_all_the_same() {
     let rules = ["ACL", "SETUSER", "app", "on", ">pw", "~lock:*", "&*", "+@all", "-client", "-scan"];
     server.command::<()>(&rules).await;
     let url = server.url().replace("redis://", "redis://app:pw@");
-    let locks = LockManager::connect(url).await.unwrap();
+    let locks = long_timeouts::connect(&url).await.unwrap();
     let _guard = locks.lock("k").acquire().await.unwrap();
     assert!(locks.inspect("k").await.unwrap().is_some());
     let mut list = locks.list("");

@@ -16,10 +16,11 @@ use distlock::{
 use test_support::{RedisServer, eventually, in_time};
 use tokio::time::{sleep, timeout};
 
-use super::{A_DAY, SOON};
+use super::{A_DAY, SOON, long_timeouts};
 
 const TTL: Duration = Duration::from_secs(30);
 const MINUTE: Duration = Duration::from_secs(60);
+const SEVERAL_RETRIES: Duration = Duration::from_secs(5);
 
 /// One process's connection to an in-memory store, which a test can cut.
 #[derive(Default)]
@@ -107,7 +108,7 @@ impl Setup {
     /// Restores the link, and gives the worker time for several attempts.
     async fn end_outage(&self) {
         self.link.is_cut.store(false, SeqCst);
-        sleep(SOON).await;
+        sleep(SEVERAL_RETRIES).await;
     }
 
     fn once_by_other(&self) -> LockRequest {
@@ -125,7 +126,7 @@ impl Setup {
 #[tokio::test]
 async fn a_result_is_replayed_after_an_outage_that_outlasted_the_lease_and_lost_all_data() {
     let mut server = RedisServer::start();
-    let locks = LockManager::connect(&server.url()).await.unwrap();
+    let locks = long_timeouts::connect(&server.url()).await.unwrap();
     let pay = || locks.lock("k").ttl(Duration::from_secs(2)).once(A_DAY).replay();
     let first = pay().run_once(async {
         server.stop();
@@ -135,7 +136,7 @@ async fn a_result_is_replayed_after_an_outage_that_outlasted_the_lease_and_lost_
     server.start_again();
     let is_recorded =
         async || matches!(locks.inspect("k").await, Ok(Some(seen)) if seen.kind == HolderKind::Done);
-    eventually(4 * SOON, is_recorded).await;
+    eventually(SOON, is_recorded).await;
     assert_eq!(pay().run_once(async { Ok::<_, ()>(2) }).await.unwrap().unwrap().value, 1);
 }
 
@@ -194,8 +195,8 @@ async fn a_call_that_is_cancelled_while_it_stores_the_record_is_recorded() {
     // The retries of the release and of the record come in either order.
     for _ in 0..20 {
         let setup = Setup::new();
-        timeout(SOON, setup.finish_in_outage(A_DAY)).await.unwrap_err();
-        sleep(SOON).await;
+        timeout(SEVERAL_RETRIES, setup.finish_in_outage(A_DAY)).await.unwrap_err();
+        sleep(SEVERAL_RETRIES).await;
         setup.end_outage().await;
         assert!(setup.record().await.is_some());
     }
@@ -207,7 +208,7 @@ async fn a_drain_waits_for_the_record_within_its_grace_period() {
         let setup = Setup::new();
         setup.finish_in_outage(A_DAY).await;
         let drained = async {
-            in_time(MINUTE + SOON, setup.worker.drain(MINUTE)).await;
+            in_time(MINUTE + SEVERAL_RETRIES, setup.worker.drain(MINUTE)).await;
             assert_eq!(setup.record().await.is_some(), is_recorded);
         };
         tokio::join!(drained, async {

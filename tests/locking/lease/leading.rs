@@ -19,7 +19,7 @@ use futures_util::FutureExt;
 use test_support::{RedisServer, eventually, in_time};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{A_DAY, SOON};
+use super::{A_DAY, SOON, long_timeouts};
 use crate::altered_store::AlteredStore;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -38,11 +38,11 @@ async fn another_call_leads_after_a_lost_lock_and_the_first_one_stands_again() {
     let server = RedisServer::start();
     let terms = Arc::new(Mutex::new(Vec::new()));
     for _ in 0..2 {
-        let locks = LockManager::connect(server.url()).await.unwrap();
+        let locks = long_timeouts::connect(&server.url()).await.unwrap();
         tokio::spawn(lead(locks.lock("scheduler").ttl(SECOND), Arc::clone(&terms)));
     }
     for number in 1..=4 {
-        eventually(SOON, || async { terms.lock().unwrap().len() == number }).await;
+        eventually(SOON, || async { terms.lock().unwrap().len() >= number }).await;
         server.command::<u8>(&["DEL", "lock:scheduler"]).await;
     }
     let terms = terms.lock().unwrap();

@@ -15,6 +15,7 @@ mod fencing_counters;
 mod holders;
 mod late_record;
 mod leading;
+pub(crate) mod long_timeouts;
 mod loss;
 mod mutual_exclusion;
 mod nesting;
@@ -24,7 +25,8 @@ mod once_in_doubt;
 mod renewal;
 mod several_keys;
 
-const SOON: Duration = Duration::from_secs(5);
+/// The limit for anything that should happen promptly. It is shorter than the default TTL.
+const SOON: Duration = Duration::from_secs(20);
 /// Longer than anything that a test with a paused clock waits for.
 const A_DAY: Duration = Duration::from_secs(24 * 60 * 60);
 

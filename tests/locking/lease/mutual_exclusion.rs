@@ -15,6 +15,8 @@ use test_support::{
     judge::{Held, judge},
 };
 
+use super::long_timeouts;
+
 const PROCESSES: usize = 4;
 const TASKS: usize = 6;
 const SECTIONS: usize = 12;
@@ -35,7 +37,7 @@ async fn section(locks: &LockManager, mut log: &File, key: usize, name: String) 
 #[ignore = "a child process of another test"]
 async fn helper_worker_process() {
     let (Ok(url), Ok(log)) = (std::env::var("WORKER_URL"), std::env::var("WORKER_LOG")) else { return };
-    let locks = LockManager::connect(url).await.unwrap();
+    let locks = long_timeouts::connect(&url).await.unwrap();
     let mut tasks = tokio::task::JoinSet::new();
     for task in 0..TASKS {
         let locks = locks.clone();

@@ -7,12 +7,12 @@ use futures_util::future::join_all;
 use test_support::{DelayingProxy, Delays, Proxy, RedisCluster, RedisServer};
 use tokio::{net::TcpListener, time::sleep};
 
-use super::SOON;
+use super::{SOON, long_timeouts};
 
 const TTL: Duration = Duration::from_secs(2);
 
 async fn acquire(url: String) -> LockGuard {
-    LockManager::connect(url).await.unwrap().lock("k").ttl(TTL).acquire().await.unwrap()
+    long_timeouts::connect(&url).await.unwrap().lock("k").ttl(TTL).acquire().await.unwrap()
 }
 
 async fn outlives_its_ttl(guard: LockGuard) {
@@ -37,7 +37,7 @@ async fn a_lock_survives_a_full_server_and_a_changed_password() {
 async fn a_redlock_survives_full_servers_and_the_manager_stays_usable() {
     let servers = [(); 3].map(|()| RedisServer::start());
     let hosts = servers.each_ref().map(|server| format!("127.0.0.1:{}", server.port())).join(",");
-    let builder = LockManager::builder().url(format!("redlock://{hosts}")).restart_delay(Duration::ZERO);
+    let builder = long_timeouts::builder(&format!("redlock://{hosts}")).restart_delay(Duration::ZERO);
     let locks = builder.ttl(TTL).connect().await.unwrap();
     let guard = locks.lock("k").acquire().await.unwrap();
     for server in &servers {
@@ -58,16 +58,18 @@ async fn a_lock_survives_a_full_cluster() {
     outlives_its_ttl(guard).await;
 }
 
-/// There are more leases than the renewal thread has renewals in flight.
+/// There are over twice as many leases as the renewal thread has renewals in flight.
 #[tokio::test]
 async fn many_locks_survive_while_new_connections_hang() {
+    // Each round of renewals must fit into a third of the TTL.
+    let ttl = Duration::from_secs(10);
     let server = RedisServer::start();
     let proxy = Proxy::to(server.port()).await;
     let locks = LockManager::connect(proxy.url() + "?connect_timeout=1m&response_timeout=1m").await.unwrap();
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     proxy.redirect(silent.local_addr().unwrap().port());
-    let guards = join_all((0..1500).map(|key| locks.lock(key.to_string()).ttl(SOON).acquire())).await;
-    sleep(SOON * 3 / 2).await;
+    let guards = join_all((0..1100).map(|key| locks.lock(key.to_string()).ttl(ttl).acquire())).await;
+    sleep(ttl * 3 / 2).await;
     assert_eq!(guards.iter().filter(|guard| !guard.as_ref().unwrap().is_held()).count(), 0);
 }
 
@@ -101,7 +103,7 @@ async fn a_lost_lock_names_why_its_renewals_failed() {
 #[tokio::test]
 async fn a_call_that_is_no_longer_polled_does_not_block_the_connection_that_it_began_to_open() {
     let server = RedisServer::start();
-    let locks = LockManager::builder().url(server.url()).build().unwrap();
+    let locks = long_timeouts::builder(&server.url()).build().unwrap();
     let mut stalled = Box::pin(locks.lock("stalled").acquire());
     assert!(futures_util::FutureExt::now_or_never(&mut stalled).is_none());
     locks.lock("other").run(async {}).await.unwrap();

@@ -16,7 +16,7 @@ use distlock::{
 use test_support::{Proxy, RedisServer, eventually, in_time};
 use tokio::{task::JoinSet, time::sleep};
 
-use super::SOON;
+use super::{SOON, long_timeouts};
 use crate::altered_store::AlteredStore;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -26,7 +26,7 @@ fn stores(server: &RedisServer) -> [[LockManager; 2]; 2] {
     let store = MemoryStore::new();
     let labels = ["pod-7", "pod-8"];
     [
-        labels.map(|label| LockManager::builder().url(server.url()).owner(label).build().unwrap()),
+        labels.map(|label| long_timeouts::builder(&server.url()).owner(label).build().unwrap()),
         labels.map(|label| LockManager::builder().store(store.clone()).owner(label).build().unwrap()),
     ]
 }
@@ -43,7 +43,7 @@ fn is_done<T>(answer: &Result<T, LockError>) -> bool {
 async fn what_is_done_stays_done_for_its_window_and_for_calls_with_once_alone() {
     let server = RedisServer::start();
     for [one, other] in stores(&server) {
-        let window = Duration::from_millis(400);
+        let window = Duration::from_secs(600);
         assert!(matches!(work(one.lock("k").once(window)).await, Ok(Ok(()))));
         let refused = work(other.lock("k").once(window)).await;
         let Err(LockError::AlreadyDone { key, holder, .. }) = &refused else { panic!("{refused:?}") };
@@ -54,9 +54,10 @@ async fn what_is_done_stays_done_for_its_window_and_for_calls_with_once_alone() 
         let held = other.lock("k").try_acquire().await.unwrap().expect("it is free");
         assert!(is_done(&work(one.lock("k").wait(SOON).once(window)).await));
         held.release().await.unwrap();
-        assert!(matches!(work(other.lock("l").once(window)).await, Ok(Ok(()))));
-        sleep(window).await;
-        assert!(matches!(work(other.lock("k").once(window)).await, Ok(Ok(()))));
+        let short = Duration::from_millis(400);
+        assert!(matches!(work(other.lock("l").once(short)).await, Ok(Ok(()))));
+        sleep(short * 11 / 10).await;
+        assert!(matches!(work(one.lock("l").once(short)).await, Ok(Ok(()))));
     }
 }
 
@@ -64,7 +65,7 @@ async fn what_is_done_stays_done_for_its_window_and_for_calls_with_once_alone() 
 async fn what_ended_badly_is_not_done() {
     let server = RedisServer::start();
     for [one, other] in stores(&server) {
-        let lock = || one.lock("k").ttl(Duration::from_secs(2)).once(DAY);
+        let lock = || one.lock("k").once(DAY);
         assert_eq!(lock().run_once(async { Err::<(), _>("failed") }).await.unwrap(), Err("failed"));
         let has_paper = false;
         let panics = lock().run_once(async move {
@@ -72,7 +73,7 @@ async fn what_ended_badly_is_not_done() {
             Ok::<(), ()>(())
         });
         assert!(tokio::spawn(panics).await.is_err());
-        let hangs = lock().run_once(std::future::pending::<Result<(), ()>>());
+        let hangs = lock().wait(SOON).run_once(std::future::pending::<Result<(), ()>>());
         assert!(tokio::time::timeout(Duration::from_millis(50), hangs).await.is_err());
         drop(lock().wait(SOON).acquire().await.unwrap());
         let lost = lock().wait(SOON).max_hold(Duration::from_millis(50)).run_once(async {
@@ -94,7 +95,7 @@ async fn of_many_that_wait_one_runs_and_the_others_learn_that_it_is_done() {
         for number in 0..20 {
             let (locks, runs) = (managers[number % 2].clone(), Arc::clone(&runs));
             calls.spawn(async move {
-                let lock = locks.lock("k").wait(Duration::from_secs(20)).once(DAY);
+                let lock = locks.lock("k").wait(DAY).once(DAY);
                 let body = async {
                     sleep(Duration::from_millis(20)).await;
                     // The first one fails.
@@ -160,7 +161,7 @@ async fn a_writer_that_holds_the_key_forgets_the_record_and_keeps_its_lease() {
 #[tokio::test]
 async fn full_memory_does_not_keep_done_work_from_being_noted() {
     let server = RedisServer::start();
-    let locks = LockManager::connect(&server.url()).await.unwrap();
+    let locks = long_timeouts::connect(&server.url()).await.unwrap();
     let guard = locks.lock("k").once(DAY).acquire().await.unwrap();
     let _: () = server.command(&["CONFIG", "SET", "maxmemory", "1"]).await;
     assert!(locks.lock("l").acquire().await.is_err(), "the server refuses to write");
@@ -211,8 +212,12 @@ async fn ends_beside(
 ) -> Result<(), LockError> {
     proxy.let_requests_flow(false);
     let (answer, ()) = tokio::join!(in_time(2 * SOON, guard.release()), async {
-        sleep(answers_again_after).await;
-        proxy.cut();
+        // Each cut fails one attempt, so the manager needs no short timeout.
+        let began = tokio::time::Instant::now();
+        while began.elapsed() < answers_again_after {
+            sleep(Duration::from_millis(200)).await;
+            proxy.cut();
+        }
         proxy.let_requests_flow(true);
     });
     answer
@@ -222,14 +227,16 @@ async fn ends_beside(
 async fn the_lease_goes_on_until_the_work_is_noted_and_a_note_that_failed_is_told() {
     let server = RedisServer::start();
     let proxy = Proxy::to(server.port()).await;
-    let url = format!("{}?response_timeout=200ms&connect_timeout=200ms", proxy.url());
-    let (locks, near) =
-        (LockManager::connect(&url).await.unwrap(), LockManager::connect(&server.url()).await.unwrap());
-    let lock = |key| locks.lock(key).ttl(Duration::from_secs(2)).once(DAY);
+
+    let (locks, near) = (
+        long_timeouts::connect(&proxy.url()).await.unwrap(),
+        long_timeouts::connect(&server.url()).await.unwrap(),
+    );
+    let lock = |key| locks.lock(key).once(DAY);
     let guard = lock("k").acquire().await.unwrap();
     ends_beside(&proxy, guard, Duration::from_secs(1)).await.unwrap();
     assert!(is_done(&near.lock("k").once(DAY).acquire().await));
-    let guard = lock("l").acquire().await.unwrap();
+    let guard = lock("l").ttl(Duration::from_secs(2)).acquire().await.unwrap();
     let answer = ends_beside(&proxy, guard, Duration::from_secs(3)).await;
     assert!(matches!(answer, Err(LockError::Store { .. } | LockError::Lost { .. })), "{answer:?}");
     // The record is then stored in the background, and the key is released.

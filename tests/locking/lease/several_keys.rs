@@ -10,7 +10,7 @@ use distlock::{LockError, LockManager, LostReason, OnLost, StoreErrorKind};
 use test_support::{RedisServer, eventually, in_time};
 use tokio::time::{Instant, sleep};
 
-use super::{A_DAY, SOON, lost};
+use super::{A_DAY, SOON, long_timeouts, lost};
 use crate::altered_store::{AlteredStore, Operation};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -96,9 +96,9 @@ async fn a_busy_key_is_named_and_the_others_are_free_again() {
 #[tokio::test]
 async fn the_loss_of_each_key_stops_the_body_and_frees_the_others() {
     let server = RedisServer::start();
-    let locks = LockManager::connect(server.url()).await.unwrap();
+    let locks = long_timeouts::connect(&server.url()).await.unwrap();
     for lost_key in ["a", "b", "c"] {
-        let lock = locks.lock_all(["a", "b", "c"]).ttl(SECOND);
+        let lock = locks.lock_all(["a", "b", "c"]).ttl(SECOND * 2);
         let delete = async {
             eventually(SOON, || async { server.keys().await.len() == 3 }).await;
             server.command::<u8>(&["DEL", &format!("lock:{lost_key}")]).await;
@@ -165,11 +165,11 @@ async fn max_hold_and_an_unrenewed_ttl_count_from_the_last_grant_and_end_all_lea
 async fn a_call_whose_first_key_ran_out_while_it_waited_begins_again() {
     let locks = LockManager::in_memory();
     let held = locks.lock("b").acquire().await.unwrap();
-    let lock = locks.lock_all(["a", "b"]).ttl(Duration::from_millis(100));
+    let lock = locks.lock_all(["a", "b"]).ttl(SECOND);
     let waits = tokio::spawn(lock.wait_forever().acquire());
     sleep(Duration::from_millis(20)).await;
     // Nothing is renewed while the runtime stands still.
-    std::thread::sleep(Duration::from_millis(200));
+    std::thread::sleep(SECOND);
     held.release().await.unwrap();
     assert!(in_time(SOON, waits).await.unwrap().unwrap().is_held());
 }

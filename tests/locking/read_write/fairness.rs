@@ -119,7 +119,7 @@ async fn writers_that_give_up_in_turn_do_not_starve_a_reader(store: Fixture) {
     let behind = wait_for(reader(&one));
     await_waiters(&one, 2).await;
     // The store calculates arrivals from requests, whose latencies differ.
-    sleep(Duration::from_millis(100)).await;
+    sleep(Duration::from_secs(1)).await;
     let second_writer = wait_for(writer(&two));
     yield_now().await;
 

@@ -10,6 +10,7 @@ use super::{
     LONG, REDIS_KEY, TIMEOUT, await_waiters, client::Client, connect, granted, is_busy, read, reader,
     wait_for, writer,
 };
+use crate::lease::long_timeouts;
 
 /// How long a polling writer's entry counts after its latest request.
 const ENTRY_TTL: Duration = Duration::from_millis(1200);
@@ -23,7 +24,7 @@ async fn start() -> (RedisServer, String) {
 }
 
 fn open(url: &str) -> RedisStore {
-    RedisStore::open(&format!("{url}?response_timeout=20s")).unwrap()
+    long_timeouts::open(url).unwrap()
 }
 
 /// Connects a manager that polls, and one that can be notified.

@@ -16,12 +16,13 @@ use super::{
     KEY, LONG, REDIS_KEY, TIMEOUT, await_waiters, client::Client, connect, granted, is_busy, read, reader,
     reader_count, wait_for, write, writer,
 };
+use crate::lease::long_timeouts;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
 fn start() -> (RedisServer, RedisStore) {
     let server = RedisServer::start();
-    let store = RedisStore::open(&format!("{}?response_timeout=20s", server.url())).unwrap();
+    let store = long_timeouts::open(&server.url()).unwrap();
     (server, store)
 }
 
@@ -96,7 +97,7 @@ async fn a_slow_request_does_not_put_a_reader_behind_a_later_writer() {
         words
     })
     .await;
-    let store = RedisStore::open(&format!("{}?response_timeout=20s", proxy.url())).unwrap();
+    let store = long_timeouts::open(&proxy.url()).unwrap();
     let _reading = Client::reader(&store).holding(LONG).await;
     assert!(!Client::writer(&store).request_after(10).await);
     assert!(Client::reader(&store).request_after(30).await, "this grant reports the writer's arrival");

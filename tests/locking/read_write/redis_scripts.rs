@@ -1,10 +1,11 @@
 //! What the readers' script costs Redis, and how often its source is sent.
 
-use distlock::{Acquired, DEFAULT_NAMESPACE, Key, LockManager, OwnerToken, RedisStore, Store};
+use distlock::{Acquired, DEFAULT_NAMESPACE, Key, LockManager, OwnerToken, Store};
 use futures_util::future::join_all;
 use test_support::{RedisServer, eventually};
 
 use super::{KEY, LONG, TIMEOUT, connect, read, reader};
+use crate::lease::long_timeouts;
 
 /// Returns how many commands the server has run for the scripts of readers.
 async fn commands(server: &RedisServer) -> u64 {
@@ -53,7 +54,7 @@ async fn a_burst_sends_the_source_once() {
 #[tokio::test]
 async fn commands_keep_their_order_on_a_server_without_the_script() {
     let mut server = RedisServer::start();
-    let store = RedisStore::open(&format!("{}?response_timeout=20s", server.url())).unwrap();
+    let store = long_timeouts::open(&server.url()).unwrap();
     let exclusive = Key::new(DEFAULT_NAMESPACE, KEY).unwrap();
     let shared = exclusive.clone().with_shared(true);
     for _ in 0..2 {

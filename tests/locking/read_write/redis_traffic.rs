@@ -5,7 +5,6 @@ use std::{
     time::Duration,
 };
 
-use distlock::RedisStore;
 use test_support::{Proxy, RedisServer, RewritingProxy, eventually};
 use tokio::task::JoinHandle;
 
@@ -13,6 +12,7 @@ use super::{
     REDIS_KEY, TIMEOUT, assert_readers_and_writers_take_turns, await_waiters, client::Client, connect,
     granted, is_busy, read, reader, reader_count, wait_for, write, writer,
 };
+use crate::lease::long_timeouts;
 
 #[tokio::test]
 async fn a_writer_sends_the_commands_of_a_plain_lock() {
@@ -111,7 +111,7 @@ async fn released_readers_leave_no_key_behind() {
 #[tokio::test]
 async fn dead_readers_leave_no_key_behind() {
     let server = RedisServer::start();
-    let store = RedisStore::open(&format!("{}?response_timeout=20s", server.url())).unwrap();
+    let store = long_timeouts::open(&server.url()).unwrap();
     for _ in 0..2 {
         Client::reader(&store).holding(Duration::from_millis(200)).await;
     }

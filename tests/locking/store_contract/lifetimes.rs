@@ -3,18 +3,19 @@
 use std::time::Duration;
 
 use distlock::{
-    Acquired, FencingToken, Key, LockError, LockGuard, LockManager, LockRequest, OwnerToken, RedisStore,
-    Store,
+    Acquired, FencingToken, Key, LockError, LockGuard, LockManager, LockRequest, OwnerToken, Store,
 };
 use test_support::{RedisServer, eventually, in_time};
 use tokio::task::JoinHandle;
+
+use crate::lease::long_timeouts;
 
 const SOON: Duration = Duration::from_secs(5);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const MINUTE: Duration = Duration::from_secs(60);
 
 async fn manager(server: &RedisServer) -> LockManager {
-    LockManager::connect(server.url()).await.unwrap()
+    long_timeouts::connect(&server.url()).await.unwrap()
 }
 
 fn wait_for(request: LockRequest) -> JoinHandle<LockGuard> {
@@ -37,12 +38,14 @@ async fn all_keys_lapse(server: &RedisServer) {
 #[tokio::test]
 async fn a_wait_queue_lapses() {
     let server = RedisServer::start();
+    let has_waiters =
+        async |count| eventually(SOON, async || server.waiters_of("lock:k").await == count).await;
     let held = manager(&server).await.lock("k").acquire().await.unwrap();
     let first = wait_for(manager(&server).await.lock("k"));
     eventually(SOON, || async { server.wait_queue_of("lock:k").await.is_some() }).await;
     all_keys_lapse(&server).await;
     let second = wait_for(manager(&server).await.lock("k"));
-    tokio::time::sleep(Duration::from_millis(100)).await;
+    has_waiters(2).await;
     all_keys_lapse(&server).await;
     // The queue is written again without its first waiter.
     held.release().await.unwrap();
@@ -50,9 +53,9 @@ async fn a_wait_queue_lapses() {
     all_keys_lapse(&server).await;
     // A waiter that gives up leaves it.
     let third = wait_for(manager(&server).await.lock("k"));
-    tokio::time::sleep(Duration::from_millis(100)).await;
+    has_waiters(2).await;
     third.abort();
-    tokio::time::sleep(Duration::from_millis(100)).await;
+    has_waiters(1).await;
     all_keys_lapse(&server).await;
     first.release().await.unwrap();
     let second = gets(second).await;
@@ -77,7 +80,7 @@ async fn a_fencing_counter_lasts_for_its_lifetime_whichever_way_the_token_was_dr
     for (set, lifetime) in [(None, DAY * 2), (Some(DAY * 10), DAY * 10)] {
         let server = RedisServer::start();
         let manager = async || {
-            let builder = LockManager::builder().url(server.url());
+            let builder = long_timeouts::builder(&server.url());
             let builder = if let Some(lifetime) = set { builder.fence_lifetime(lifetime) } else { builder };
             builder.connect().await.unwrap()
         };
@@ -107,7 +110,7 @@ async fn a_fencing_counter_lasts_for_its_lifetime_whichever_way_the_token_was_dr
 #[tokio::test]
 async fn a_fencing_counter_of_a_node_lasts_for_its_lifetime() {
     let server = RedisServer::start();
-    let (store, key) = (RedisStore::open(&server.url()).unwrap(), Key::new("lock", "k").unwrap());
+    let (store, key) = (long_timeouts::open(&server.url()).unwrap(), Key::new("lock", "k").unwrap());
     let (owner, ahead) = (OwnerToken::random(), FencingToken::new(1 << 52));
     let answer = store.acquire_proposed(&key, &owner, MINUTE, ahead).await.unwrap();
     assert!(matches!(answer, Acquired::Granted { .. }), "{answer:?}");
@@ -135,7 +138,7 @@ async fn a_fencing_counter_that_a_quorum_raises_lasts_for_its_lifetime() {
     let servers: [RedisServer; 3] = std::array::from_fn(|_| RedisServer::start());
     let hosts: Vec<_> = servers.iter().map(|server| format!("127.0.0.1:{}", server.port())).collect();
     let url = format!("redlock://{}", hosts.join(","));
-    let locks = LockManager::builder().url(url).restart_delay(Duration::ZERO).fence_lifetime(DAY * 10);
+    let locks = long_timeouts::builder(&url).restart_delay(Duration::ZERO).fence_lifetime(DAY * 10);
     let locks = locks.connect().await.unwrap();
     locks.lock("k").fenced().acquire().await.unwrap().release().await.unwrap();
     for (server, ahead) in servers.iter().zip(0_u64..) {

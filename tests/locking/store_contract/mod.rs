@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use distlock::{
-    Acquired, FencingToken, Key, MemoryStore, OwnerToken, QuorumStore, RedisStore, Store, StoreErrorKind,
+    Acquired, FencingToken, Key, MemoryStore, OwnerToken, QuorumStore, Store, StoreErrorKind,
     store::FileStore,
 };
 use distlock_store_tests::{contract, hand_over, heal, holders, once, permits, quorum_node};
 use test_support::{RedisServer, TempDir, eventually, in_time};
+
+use crate::lease::long_timeouts;
 
 mod frozen_store;
 mod hidden_names;
@@ -82,8 +84,7 @@ async fn a_quorum_of_memory_stores_keeps_the_contract() {
 async fn a_quorum_of_redis_servers_keeps_the_contract() {
     let servers = [(); 3].map(|()| RedisServer::start());
     // The contract sends 512 renewals to each node at once, and does not limit how long one thread takes for them.
-    let open =
-        |server: &RedisServer| RedisStore::open(&format!("{}?response_timeout=10s", server.url())).unwrap();
+    let open = |server: &RedisServer| long_timeouts::open(&server.url()).unwrap();
     let store = quorum_of(servers.iter().map(|server| Box::new(open(server)) as _));
     // Opens the connections. Without them, a renewal of a node may come before the acquire that it follows.
     let owner = Owner::of(&store);
@@ -103,7 +104,7 @@ async fn a_quorum_of_redis_servers_keeps_the_contract() {
 #[tokio::test]
 async fn the_redis_store_keeps_the_contract() {
     let server = RedisServer::start();
-    let store = RedisStore::open(&server.url()).unwrap();
+    let store = long_timeouts::open(&server.url()).unwrap();
     contract(&store).await;
     quorum_node(&store).await;
     heal(&store).await;
@@ -111,13 +112,13 @@ async fn the_redis_store_keeps_the_contract() {
     once(&store).await;
     permits(&store).await;
     // As far as the server can tell, the second one is another process.
-    hand_over(&store, &RedisStore::open(&server.url()).unwrap()).await;
+    hand_over(&store, &long_timeouts::open(&server.url()).unwrap()).await;
 }
 
 #[tokio::test]
 async fn the_file_store_keeps_the_contract() {
     let directory = TempDir::new();
-    let open = || FileStore::open(&format!("{}?response_timeout=5s", directory.lock_url())).unwrap();
+    let open = || FileStore::open(&format!("{}?response_timeout=20s", directory.lock_url())).unwrap();
     let store = open();
     contract(&store).await;
     holders(&store).await;
@@ -141,7 +142,7 @@ async fn the_memory_store_hints_at_a_release() {
 #[tokio::test]
 async fn the_redis_store_tells_of_every_change_to_a_held_key() {
     let server = RedisServer::start();
-    let store = RedisStore::open(&server.url()).unwrap();
+    let store = long_timeouts::open(&server.url()).unwrap();
     let owner = Owner::of(&store);
     let soon = Duration::from_secs(5);
 
@@ -174,7 +175,7 @@ async fn the_redis_store_tells_of_every_change_to_a_held_key() {
 #[tokio::test]
 async fn a_key_of_another_type_is_an_error_and_stays_unchanged() {
     let server = RedisServer::start();
-    let store = RedisStore::open(&server.url()).unwrap();
+    let store = long_timeouts::open(&server.url()).unwrap();
     server.command::<u8>(&["LPUSH", "lock:list", "theirs"]).await;
     let owner = Owner::of(&store);
     for fenced in [false, true] {
@@ -190,7 +191,7 @@ async fn a_key_of_another_type_is_an_error_and_stays_unchanged() {
 #[tokio::test]
 async fn scripts_work_after_script_flush() {
     let server = RedisServer::start();
-    let store = RedisStore::open(&server.url()).unwrap();
+    let store = long_timeouts::open(&server.url()).unwrap();
     let owner = Owner::of(&store);
     for _ in 0..2 {
         assert_eq!(owner.acquire("a", TTL).await, GRANTED);
@@ -206,7 +207,7 @@ async fn scripts_work_after_script_flush() {
 #[tokio::test]
 async fn a_lease_is_the_owner_token_with_an_expiry_in_the_namespace() {
     let server = RedisServer::start();
-    let store = RedisStore::open(&server.url()).unwrap();
+    let store = long_timeouts::open(&server.url()).unwrap();
     let owner = Owner::of(&store);
     owner.acquire("order:42", TTL).await;
     let mut text = [0; OwnerToken::MAX_BYTES];
@@ -219,7 +220,7 @@ async fn a_lease_is_the_owner_token_with_an_expiry_in_the_namespace() {
 #[tokio::test]
 async fn fencing_tokens_rise_after_the_server_lost_its_data() {
     let mut server = RedisServer::start();
-    let store = RedisStore::open(&server.url()).unwrap();
+    let store = long_timeouts::open(&server.url()).unwrap();
     let mut last = None;
     for step in 0..6 {
         let owner = Owner::of(&store);
@@ -250,10 +251,10 @@ async fn fencing_tokens_rise_over_a_failover_that_lost_the_last_writes() {
     let master = RedisServer::start_with(&["--repl-diskless-sync-delay", "0"]);
     let replica = RedisServer::start_with(&["--replicaof", "127.0.0.1", &master.port().to_string()]);
     let (before, after) =
-        (RedisStore::open(&master.url()).unwrap(), RedisStore::open(&replica.url()).unwrap());
+        (long_timeouts::open(&master.url()).unwrap(), long_timeouts::open(&replica.url()).unwrap());
     let seen = Owner::of(&before);
     let first = seen.fence("a").await;
-    eventually(Duration::from_secs(10), async || replica.has("lock:a").await).await;
+    eventually(TTL, async || replica.has("lock:a").await).await;
     // The replica is promoted. Later writes of the old master are lost, among them another grant of the key.
     replica.command::<()>(&["REPLICAOF", "NO", "ONE"]).await;
     assert!(seen.release("a").await);

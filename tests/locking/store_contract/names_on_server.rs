@@ -10,10 +10,12 @@ use std::{
     time::Duration,
 };
 
-use distlock::{Acquired, Enqueue, Key, LockError, LockGuard, LockManager, OwnerToken, RedisStore, Store};
+use distlock::{Acquired, Enqueue, Key, LockError, LockGuard, LockManager, OwnerToken, Store};
 use distlock_core::__private::names_on_server;
 use test_support::{RedisServer, RewritingProxy, eventually, in_time};
 use tokio::{task::JoinHandle, time::Instant};
+
+use crate::lease::long_timeouts;
 
 const SOON: Duration = Duration::from_secs(5);
 const TTL: Duration = Duration::from_secs(30);
@@ -136,13 +138,13 @@ async fn scripts_name_keys_of_one_slot_only() {
     let all: Vec<_> = (0..16384).map(|slot| slot.to_string()).collect();
     let words: Vec<_> = ["CLUSTER", "ADDSLOTS"].into_iter().chain(all.iter().map(String::as_str)).collect();
     server.command::<()>(&words).await;
-    eventually(SOON, || async {
+    eventually(SOON * 4, || async {
         server.command::<String>(&["CLUSTER", "INFO"]).await.contains("cluster_state:ok")
     })
     .await;
     // A node of a cluster would be refused if it said that it is one.
     server.command::<()>(&["ACL", "SETUSER", "default", "-info"]).await;
-    let store = RedisStore::open(&server.url()).unwrap();
+    let store = long_timeouts::open(&server.url()).unwrap();
     for name in ["k", "{k}", "a}b", "a}b{", "a{}b", "{}{x}", "a{b", "\u{1f}"] {
         let key = Key::new("lock", name).unwrap();
         let [holder, waiter] = [(); 2].map(|()| OwnerToken::random());
@@ -165,7 +167,7 @@ async fn scripts_name_keys_of_one_slot_only() {
 }
 
 async fn manager(url: &str) -> LockManager {
-    LockManager::connect(url).await.unwrap()
+    long_timeouts::connect(url).await.unwrap()
 }
 
 fn waits(locks: &LockManager, fenced: bool) -> JoinHandle<Result<LockGuard, LockError>> {

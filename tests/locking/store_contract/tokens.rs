@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
-use distlock::{Key, LockManager, OwnerToken, RedisStore, Store};
+use distlock::{Key, OwnerToken, Store};
 use test_support::RedisServer;
+
+use crate::lease::long_timeouts;
 
 #[tokio::test]
 async fn a_token_is_the_next_above_a_counter_that_is_ahead_of_the_clock() {
     let server = RedisServer::start();
-    let locks = LockManager::connect(server.url()).await.unwrap();
+    let locks = long_timeouts::connect(&server.url()).await.unwrap();
     let token = async || {
         let guard = locks.lock("k").fenced().acquire().await.unwrap();
         let token = guard.fencing_token().unwrap().value();
@@ -25,7 +27,7 @@ async fn a_token_is_the_next_above_a_counter_that_is_ahead_of_the_clock() {
 #[tokio::test]
 async fn a_fenced_acquire_that_is_sent_again_extends_its_lease() {
     let server = RedisServer::start();
-    let store = RedisStore::open(&server.url()).unwrap();
+    let store = long_timeouts::open(&server.url()).unwrap();
     let (key, ttl) = (Key::new("lock", "k").unwrap(), Duration::from_secs(60));
     let (owner, other) = (OwnerToken::random(), OwnerToken::random());
     store.acquire(&key, &owner, ttl, true).await.unwrap();

@@ -2,19 +2,20 @@
 
 use std::time::Duration;
 
-use distlock::{Enqueue, Key, OwnerToken, RedisStore, Store};
+use distlock::{Enqueue, Key, OwnerToken, Store};
 use futures_util::future::try_join_all;
 use test_support::RedisServer;
 use tokio::time::Instant;
 
 use super::SECOND;
+use crate::lease::long_timeouts;
 
 /// The bytes that one hand-over with a renewal adds to the server's append-only file while this many others
 /// wait.
 async fn bytes_per_hand_over(waiting: usize) -> u64 {
     const EACH: usize = 5;
     let server = RedisServer::start_with(&["--appendonly", "yes", "--appendfsync", "no"]);
-    let store = RedisStore::open(&server.url()).unwrap();
+    let store = long_timeouts::open(&server.url()).unwrap();
     let key = Key::new("lock", "k").unwrap();
     let ttl = SECOND * 30;
     let owners: Vec<_> = (0..=waiting).map(|_| OwnerToken::random()).collect();

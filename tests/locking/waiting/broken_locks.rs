@@ -36,15 +36,14 @@ async fn the_first_waiter_gets_a_broken_lock_and_its_holder_is_lost() {
 async fn a_holder_that_came_since_is_never_broken() {
     let server = RedisServer::start();
     for locks in [manager(server.url()).await, LockManager::in_memory()] {
-        let guard = locks.lock("k").ttl(TTL).acquire().await.unwrap();
+        let guard = locks.lock("k").acquire().await.unwrap();
         let seen = locks.inspect("k").await.unwrap().unwrap();
         guard.release().await.unwrap();
         assert!(!locks.break_lock(&seen).await.unwrap(), "the key is free");
         // The same process, with the same label.
-        let guard = locks.lock("k").ttl(TTL).acquire().await.unwrap();
+        let guard = locks.lock("k").acquire().await.unwrap();
         assert!(!locks.break_lock(&seen).await.unwrap());
-        sleep(TTL * 2).await;
-        assert!(guard.is_held());
+        guard.renew().await.unwrap();
         guard.release().await.unwrap();
     }
 }

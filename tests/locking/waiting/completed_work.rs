@@ -6,7 +6,9 @@ use distlock::{LockError, LockGuard, LockManager, LockRequest};
 use test_support::{DelayingProxy, Delays, RedisServer, in_time};
 use tokio::{task::JoinSet, time::sleep};
 
-use super::{SECOND, SOON, bounds::rivals, gets, manager, queue_has, scripts, wait_for};
+use super::{
+    SECOND, SOON, TIMEOUT, bounds::rivals, gets, manager, own_questions, queue_has, scripts, wait_for,
+};
 
 type Crowd = JoinSet<Result<LockGuard, LockError>>;
 
@@ -30,16 +32,16 @@ async fn a_distant_crowd_does_not_take_the_lock_in_turn_to_read_the_record() {
     let server = RedisServer::start();
     let delays = Delays { round_trip: Duration::from_millis(20), ..Delays::default() };
     let proxy = DelayingProxy::to(server.port(), delays).await;
-    let url = proxy.url() + "?connect_timeout=1m&response_timeout=1m";
+    let url = proxy.url();
     let managers = [manager(url.clone()).await, manager(url.clone()).await, manager(url).await];
     let worker = once(&managers[0]).acquire().await.unwrap();
     let crowd = crowd(&managers, 170, SECOND * 60);
     queue_has(&server, 3).await;
-    let before = scripts(&server).await;
+    let (before, since) = (scripts(&server).await, std::time::Instant::now());
     worker.release().await.unwrap();
-    all_find_it_completed(crowd, SOON).await;
+    all_find_it_completed(crowd, TIMEOUT).await;
     let sent = scripts(&server).await - before;
-    assert!(sent <= 30, "{sent} scripts");
+    assert!(sent <= 27 + 3 * own_questions(since), "{sent} scripts");
 }
 
 /// The call without `once` is first in line, in the runtime of one crowd and ahead of the other crowd on the server.

@@ -12,7 +12,7 @@ use distlock::LockError;
 use test_support::{RedisServer, eventually, in_time};
 use tokio::{task::JoinSet, time::sleep};
 
-use super::{SECOND, SOON, manager, own_questions, queue_has, scripts};
+use super::{SECOND, SOON, TIMEOUT, manager, own_questions, queue_has, scripts};
 
 #[tokio::test]
 async fn a_free_key_costs_no_command_of_hand_overs() {
@@ -72,7 +72,7 @@ async fn bodies_without_an_await_pass_the_key_on_by_one_command() {
     let tasks: JoinSet<_> = (0..50).map(|_| locks.lock("k").wait_forever().run(async {})).collect();
     queue_has(&server, 1).await;
     held.release().await.unwrap();
-    assert!(in_time(SOON, tasks.join_all()).await.iter().all(Result::is_ok));
+    assert!(in_time(TIMEOUT, tasks.join_all()).await.iter().all(Result::is_ok));
     let scripts = scripts(&server).await;
     assert!(scripts < 75, "{scripts} scripts");
 }

@@ -14,7 +14,11 @@ use redis::aio::MultiplexedConnection;
 use test_support::{RedisServer, eventually, in_time};
 use tokio::{task::JoinSet, time::sleep};
 
-use super::{SECOND, SOON, gets, manager, queue_has, queue_length, scripts, wait_for, wait_in_queue};
+use super::{
+    SECOND, SOON, TIMEOUT, gets, manager, own_questions, queue_has, queue_length, scripts, wait_for,
+    wait_in_queue,
+};
+use crate::lease::long_timeouts;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -28,7 +32,13 @@ struct ForeignLock {
 impl ForeignLock {
     async fn new(server: &RedisServer, every: Duration) -> Self {
         let client = redis::Client::open(server.url()).unwrap();
-        Self { connection: client.get_multiplexed_async_connection().await.unwrap(), every }
+        Self {
+            connection: client
+                .get_multiplexed_async_connection_with_config(&long_timeouts::config())
+                .await
+                .unwrap(),
+            every,
+        }
     }
 
     async fn acquire(&mut self) {
@@ -93,7 +103,8 @@ async fn turns_of_another_library(
             });
         }
     }
-    sleep(every).await;
+    // A waiter has seen the other library once the poll marker exists.
+    eventually(SOON, async || server.keys().await.iter().any(|key| key.contains("\u{1f}q"))).await;
     foreign.release().await;
     let theirs = Arc::clone(&sections);
     let poller = tokio::spawn(async move {
@@ -135,10 +146,10 @@ async fn a_waiter_polls_beside_another_library_and_beside_no_holder_of_ours() {
     for value in [format!("{ours} host:1"), format!("{ours} pod-7")] {
         server.command::<()>(&["SET", "lock:k", &value, "PX", "600000"]).await;
         let waiter = wait_in_queue(&server, &locks, 1).await;
-        let before = scripts(&server).await;
+        let (since, before) = (std::time::Instant::now(), scripts(&server).await);
         sleep(SECOND).await;
         let asked = scripts(&server).await - before;
-        assert!(asked <= 1, "{asked} questions beside {value}");
+        assert!(asked <= own_questions(since), "{asked} questions beside {value}");
         server.command::<u8>(&["DEL", "lock:k"]).await;
         gets(waiter).await.release().await.unwrap();
     }
@@ -191,7 +202,7 @@ async fn a_key_is_queued_for_again_some_time_after_another_library() {
     server.command::<u8>(&["DEL", "lock:k"]).await;
     let held = gets(waiter).await;
     let waiter = wait_for(manager(server.url()).await.lock("k"));
-    eventually(SECOND * 8, || async { queue_length(&server).await == 1 }).await;
+    eventually(TIMEOUT, || async { queue_length(&server).await == 1 }).await;
     held.release().await.unwrap();
     gets(waiter).await.release().await.unwrap();
 }

@@ -7,7 +7,7 @@ use futures_util::future::{join, join_all};
 use test_support::{DelayingProxy, Delays, Proxy, RedisServer, eventually, in_time};
 use tokio::{task::JoinSet, time::sleep};
 
-use super::{SECOND, SOON, manager, own_questions, queue_has, scripts, wait_for};
+use super::{SECOND, SOON, TIMEOUT, manager, own_questions, queue_has, queue_length, scripts, wait_for};
 
 /// A TTL so long that no renewal adds to the count of scripts.
 const NO_RENEWALS: Duration = Duration::from_secs(600);
@@ -39,7 +39,7 @@ async fn one_round_trip(proxy: &Proxy) {
 async fn all_free_permits_are_taken_in_the_second_round_trip() {
     let server = RedisServer::start();
     let proxy = Proxy::to(server.port()).await;
-    let locks = manager(proxy.url() + "?response_timeout=1m").await;
+    let locks = manager(proxy.url()).await;
     // The first wait also subscribes, which has a separate reply.
     semaphore(&locks, 64).wait(SOON).run(async {}).await.unwrap();
     proxy.let_replies_flow(false);
@@ -55,13 +55,13 @@ async fn permits_that_are_released_together_are_all_taken_by_a_distant_crowd() {
     let round_trip = Duration::from_millis(200);
     let proxy = DelayingProxy::to(server.port(), Delays { round_trip, ..Delays::default() }).await;
     let holder = manager(server.url()).await;
-    let distant = manager(proxy.url() + "?connect_timeout=1m&response_timeout=1m").await;
+    let distant = manager(proxy.url()).await;
     let held = take(&holder, 64, 64).await;
     let waiters: Vec<_> = (0..200).map(|_| wait_for(semaphore(&distant, 64))).collect();
     queue_has(&server, 1).await;
     join_all(held.into_iter().map(LockGuard::release)).await;
     // One permit per round trip would take 13 s.
-    eventually(SOON, async || waiters[..64].iter().all(tokio::task::JoinHandle::is_finished)).await;
+    eventually(SOON * 2, async || waiters[..64].iter().all(tokio::task::JoinHandle::is_finished)).await;
     queue_has(&server, 1).await;
 }
 
@@ -72,7 +72,7 @@ async fn ten_thousand_waiters_for_a_full_semaphore_poll_as_often_as_one() {
     let mut held = take(&holder, 63, 64).await;
     let (before, since) = (scripts(&server).await, Instant::now());
     let _waiters: Vec<_> = (0..10_000).map(|_| wait_for(semaphore(&waiting, 64))).collect();
-    queue_has(&server, 1).await;
+    eventually(TIMEOUT, async || queue_length(&server).await == 1).await;
     held.remove(0).release().await.unwrap();
     sleep(SECOND * 2).await;
     // The grant of the free permit, the release, a request after each of the two, and one subscription check.
@@ -106,13 +106,14 @@ async fn a_call_without_wait_gets_a_permit_unless_all_are_taken_or_promised() {
 async fn calls_that_lose_the_race_for_free_permits_keep_their_order_and_share_one_queue_entry() {
     let server = RedisServer::start();
     let proxy = Proxy::to(server.port()).await;
-    let (locks, rival) = (manager(proxy.url() + "?response_timeout=1m").await, manager(server.url()).await);
+    let (locks, rival) = (manager(proxy.url()).await, manager(server.url()).await);
     proxy.let_replies_flow(false);
     let mut waiters = Vec::new();
     for _ in 0..8 {
         waiters.push(wait_for(semaphore(&locks, 5)));
         sleep(Duration::from_millis(50)).await;
     }
+    eventually(SOON, async || held_permits(&server).await == 1).await;
     let mut held = take(&rival, 4, 5).await;
     let joined = server.calls(&["zadd"]).await;
     proxy.let_replies_flow(true);

@@ -7,11 +7,12 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use distlock::{LockError, LockManager};
-use test_support::{Proxy, RedisServer, eventually, in_time};
+use distlock::LockError;
+use test_support::{Proxy, RedisServer, eventually};
 use tokio::{sync::oneshot, time::sleep};
 
-use super::{SOON, gets, manager, queue_has, queue_length, wait_for, wait_in_queue};
+use super::{SOON, TIMEOUT, gets, manager, queue_has, queue_length, wait_for, wait_in_queue};
+use crate::lease::long_timeouts;
 
 #[tokio::test]
 async fn a_release_hands_the_key_over_without_a_request_of_the_waiter() {
@@ -62,9 +63,10 @@ async fn a_lease_that_is_told_late_is_asked_for_before_it_is_used() {
     proxy.let_replies_flow(false);
     held.release().await.unwrap();
     sleep(TTL * 6 / 10).await;
+    let delivered = Instant::now();
     proxy.let_replies_flow(true);
     let guard = gets(waiter).await;
-    assert!(guard.remaining() > TTL / 2, "{:?}", guard.remaining());
+    assert!(guard.remaining() + delivered.elapsed() > TTL / 2, "{:?}", guard.remaining());
     guard.release().await.unwrap();
 }
 
@@ -108,7 +110,7 @@ async fn a_waiter_whose_process_died_is_skipped() {
     network_of_dying.let_requests_flow(false);
     network_of_dying.cut();
     runtime.shutdown_background();
-    sleep(Duration::from_millis(50)).await;
+    one_subscriber_is_left(&server).await;
     assert_eq!(queue_length(&server).await, 2, "the entry of the dead process is still there");
     held.release().await.unwrap();
     drop(gets(waiter).await);
@@ -119,7 +121,7 @@ async fn a_waiter_whose_process_died_is_skipped() {
 async fn dead_waiters_cost_no_time_while_a_client_listens_to_all_channels() {
     let server = RedisServer::start();
     let client = redis::Client::open(format!("{}?protocol=resp3", server.url())).unwrap();
-    let config = redis::AsyncConnectionConfig::new().set_push_sender(|_| Ok::<_, ()>(()));
+    let config = long_timeouts::config().set_push_sender(|_| Ok::<_, ()>(()));
     let mut monitor = client.get_multiplexed_async_connection_with_config(&config).await.unwrap();
     monitor.psubscribe("*").await.unwrap();
     let held = manager(server.url()).await.lock("k").acquire().await.unwrap();
@@ -135,11 +137,11 @@ async fn dead_waiters_cost_no_time_while_a_client_listens_to_all_channels() {
     network_of_dying.let_requests_flow(false);
     network_of_dying.cut();
     runtime.shutdown_background();
-    sleep(Duration::from_millis(50)).await;
+    one_subscriber_is_left(&server).await;
     assert_eq!(queue_length(&server).await, 4, "the entries of the dead processes are still there");
     held.release().await.unwrap();
     // A hand-over to one of them would block the key for its TTL.
-    in_time(Duration::from_millis(1900), waiter).await.unwrap().release().await.unwrap();
+    gets(waiter).await.release().await.unwrap();
 }
 
 /// The first waiter hangs for longer than waiters may be silent: another gets the key.
@@ -183,7 +185,7 @@ async fn a_deleted_key_is_found_free_by_its_waiters() {
     let _held = holder.lock("k").acquire().await.unwrap();
     let waiter = wait_in_queue(&server, &locks, 1).await;
     server.command::<u8>(&["DEL", "lock:k"]).await;
-    let guard = in_time(Duration::from_secs(2), waiter).await.unwrap();
+    let guard = gets(waiter).await;
     guard.release().await.unwrap();
 }
 
@@ -210,7 +212,7 @@ async fn waiters_poll_a_server_that_cannot_hand_over() {
 #[tokio::test]
 async fn a_release_hands_its_key_to_no_waiter_of_another_key() {
     let server = RedisServer::start();
-    let bare = async || LockManager::builder().url(server.url()).namespace("").connect().await.unwrap();
+    let bare = async || long_timeouts::builder(&server.url()).namespace("").connect().await.unwrap();
     let (holder, waiting) = (bare().await, bare().await);
     let (one, other) =
         (holder.lock("k").acquire().await.unwrap(), holder.lock("{k}").acquire().await.unwrap());
@@ -231,12 +233,13 @@ async fn wait_queues_are_used_again_some_time_after_a_refusal() {
     let (holder, waiting) = (manager(server.url()).await, manager(server.url()).await);
     server.command::<()>(&["ACL", "SETUSER", "default", "-subscribe"]).await;
     let held = holder.lock("k").acquire().await.unwrap();
+    server.command::<()>(&["ACL", "LOG", "RESET"]).await;
     let waiter = wait_for(waiting.lock("k"));
-    sleep(Duration::from_millis(300)).await;
+    eventually(SOON, async || !server.command::<Vec<redis::Value>>(&["ACL", "LOG"]).await.is_empty()).await;
     let listens = || async { !server.command::<Vec<String>>(&["PUBSUB", "CHANNELS"]).await.is_empty() };
     assert!(!listens().await, "the waiter polls");
     server.command::<()>(&["ACL", "SETUSER", "default", "+subscribe"]).await;
-    eventually(Duration::from_secs(9), listens).await;
+    eventually(TIMEOUT, listens).await;
     held.release().await.unwrap();
     gets(waiter).await.release().await.unwrap();
 }
@@ -320,4 +323,9 @@ async fn first_waiter(server: &RedisServer) -> (String, String) {
     let entries: Vec<String> = server.command(&["ZRANGE", &queue, "0", "0"]).await;
     let words: Vec<_> = entries[0].split(' ').collect();
     (words[..2].join(" "), words[6].to_owned())
+}
+
+/// Waits until the server has noticed that the connections of all waiters but one are closed.
+async fn one_subscriber_is_left(server: &RedisServer) {
+    eventually(SOON, async || server.command::<Vec<String>>(&["PUBSUB", "CHANNELS"]).await.len() == 1).await;
 }

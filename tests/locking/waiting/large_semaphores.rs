@@ -8,19 +8,20 @@ use std::{
 use distlock::{
     LockError, LockGuard, LockManager, LockRequest, StoreErrorKind,
     diagnosis::{CheckState, CheckSubject},
-    store::{Acquired, Key, OwnerToken, RedisStore, Store},
+    store::{Acquired, Key, OwnerToken, Store},
 };
 use futures_util::future::{join, join_all};
 use test_support::{Proxy, RedisServer, eventually};
 use tokio::time::sleep;
 
 use super::{SECOND, SOON, gets, queue_has, wait_for};
+use crate::lease::long_timeouts;
 
 /// A TTL so long that no renewal adds to the count of commands.
 const NO_RENEWALS: Duration = Duration::from_secs(600);
 
 async fn manager(url: String) -> LockManager {
-    LockManager::builder().url(url).ttl(NO_RENEWALS).response_timeout(SOON * 4).connect().await.unwrap()
+    long_timeouts::builder(&url).ttl(NO_RENEWALS).connect().await.unwrap()
 }
 
 fn semaphore(locks: &LockManager, permits: usize) -> LockRequest {
@@ -115,7 +116,7 @@ async fn a_permit_is_handed_to_the_first_waiter_whose_limit_includes_it() {
 #[tokio::test]
 async fn an_expired_permit_in_the_set_is_not_renewed_and_goes_to_a_waiter() {
     let server = RedisServer::start();
-    let (locks, store) = (manager(server.url()).await, RedisStore::open(&server.url()).unwrap());
+    let (locks, store) = (manager(server.url()).await, long_timeouts::open(&server.url()).unwrap());
     let _held = take(&locks, 65, 65).await;
     let (key, owner) = (Key::new("lock", "k").unwrap().with_permits(66), OwnerToken::random());
     let granted = store.acquire(&key, &owner, Duration::from_millis(50), false).await.unwrap();
@@ -199,7 +200,7 @@ async fn a_permit_in_the_set_is_renewed_and_released_when_memory_is_full() {
 async fn a_replica_does_not_report_a_permit_in_the_set_as_lost() {
     let server = RedisServer::start();
     let (key, owner) = (Key::new("lock", "k").unwrap().at_permit(64), OwnerToken::random());
-    let stores = [(); 2].map(|()| RedisStore::open(&server.url()).unwrap());
+    let stores = [(); 2].map(|()| long_timeouts::open(&server.url()).unwrap());
     for store in &stores {
         assert!(!store.renew(&key, &owner, SECOND).await.unwrap());
     }
@@ -265,7 +266,7 @@ async fn no_permit_is_granted_that_the_acl_would_not_let_its_holder_release() {
 #[tokio::test]
 async fn holders_above_a_lowered_limit_do_not_hide_the_free_permits_below_it() {
     let server = RedisServer::start();
-    let (locks, store) = (manager(server.url()).await, RedisStore::open(&server.url()).unwrap());
+    let (locks, store) = (manager(server.url()).await, long_timeouts::open(&server.url()).unwrap());
     let mut held = take(&locks, 100, 200).await;
     for guard in held.extract_if(.., |guard| (64..80).contains(&guard.permit())) {
         guard.release().await.unwrap();

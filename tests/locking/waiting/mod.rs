@@ -10,6 +10,8 @@ use distlock::{LockGuard, LockManager, LockRequest};
 use test_support::{RedisServer, eventually, in_time};
 use tokio::task::{JoinError, JoinHandle};
 
+use crate::lease::long_timeouts;
+
 mod aof;
 mod at_least;
 mod bounds;
@@ -40,10 +42,16 @@ mod third_parties;
 mod unfair;
 
 const SECOND: Duration = Duration::from_secs(1);
+/// The limit for a single step. It is shorter than the 10 s after which a leftover wait queue expires.
 const SOON: Duration = Duration::from_secs(5);
+/// The limit for the work of a crowd, or for a step that takes seconds by design.
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// Separates waiters whose order a test checks. The server calculates an arrival from the waiter's latest request, so
+/// the order is only defined for arrivals that are further apart than that request's latency.
+const LATER: Duration = Duration::from_millis(500);
 
 async fn manager(url: String) -> LockManager {
-    LockManager::connect(url).await.unwrap()
+    long_timeouts::connect(&url).await.unwrap()
 }
 
 /// Returns how many waiters of the key `k` are in the server's wait queue.

@@ -9,10 +9,7 @@ use distlock::{LockError, LockManager};
 use test_support::{RedisServer, in_time};
 use tokio::time::sleep;
 
-use super::{SECOND, SOON, bounds::rivals, gets, manager, queue_has, wait_for};
-
-/// Between arrivals whose order counts.
-const LATER: Duration = Duration::from_millis(100);
+use super::{LATER, SECOND, SOON, bounds::rivals, gets, manager, queue_has, wait_for};
 
 #[tokio::test(start_paused = true)]
 async fn waiters_of_a_process_get_the_key_in_the_order_of_arrival() {
@@ -75,6 +72,7 @@ async fn a_waiter_that_gives_up_leaves_its_place_to_the_next_of_its_process() {
     let held = holder.lock("k").acquire().await.unwrap();
     let gives_up = tokio::spawn(one.lock("k").wait(SECOND * 2).acquire());
     queue_has(&server, 1).await;
+    sleep(LATER).await;
     let second = wait_for(other.lock("k"));
     queue_has(&server, 2).await;
     let first = wait_for(one.lock("k"));

@@ -15,7 +15,7 @@ use tokio::{
     time::sleep,
 };
 
-use super::{SECOND, SOON, bounds::rivals, gets, manager, queue_has, wait_for};
+use super::{LATER, SECOND, SOON, bounds::rivals, gets, manager, queue_has, queue_length, wait_for};
 
 /// Counts the holders of each permit, and of all.
 #[derive(Default)]
@@ -106,7 +106,7 @@ async fn waiters_of_all_processes_get_a_permit_in_the_order_of_arrival() {
     let mut waiters = Vec::new();
     for process in [0, 0, 1, 0, 2, 1, 2, 0, 0, 1] {
         waiters.push(wait_for(permits(&processes[process], 3)));
-        sleep(Duration::from_millis(100)).await;
+        sleep(LATER).await;
     }
     for (at, waiter) in waiters.into_iter().enumerate() {
         assert!(!waiter.is_finished());
@@ -224,13 +224,13 @@ async fn an_earlier_version_takes_the_first_permit_and_does_no_other_harm() {
         let waiter = wait_for(permits(&locks, 3));
         sleep(Duration::from_millis(300)).await;
         assert!(!waiter.is_finished());
+        assert_eq!(queue_length(&server).await, 0, "the waiter polls");
         let permit = freed.as_ref().map_or(0, LockGuard::permit);
         match freed {
             Some(guard) => guard.release().await.unwrap(),
             None => server.command::<()>(&["DEL", "lock:k"]).await,
         }
-        // Waiters poll beside it.
-        held.push(in_time(SECOND, waiter).await.unwrap());
+        held.push(gets(waiter).await);
         assert_eq!(held[held.len() - 1].permit(), permit);
     }
 }
@@ -355,11 +355,14 @@ async fn a_permit_whose_grant_was_not_heard_of_is_released_on_a_server_without_w
     let server = RedisServer::start();
     server.command::<()>(&["ACL", "SETUSER", "default", "resetchannels"]).await;
     let proxy = Proxy::to(server.port()).await;
-    let locks = manager(proxy.url() + "?response_timeout=200ms&connect_timeout=200ms").await;
+    let locks = manager(proxy.url()).await;
     let _first = locks.lock("k").permits(3).acquire().await.unwrap();
     proxy.let_replies_flow(false);
-    locks.lock("k").permits(3).acquire().await.unwrap_err();
+    let call = tokio::spawn(locks.lock("k").permits(3).acquire());
     eventually(SOON, async || server.keys().await.len() == 2).await;
+    // The reply is lost, and so is the reply to any retry.
+    proxy.half_close();
+    gets(call).await.unwrap_err();
     proxy.let_replies_flow(true);
     eventually(SOON, async || server.keys().await == ["lock:k"]).await;
 }

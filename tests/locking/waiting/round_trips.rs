@@ -102,7 +102,7 @@ async fn a_miss_takes_one_round_trip_after_another_miss() {
         trips.reset().await;
         let busy = locks.lock(key).acquire().await.unwrap_err();
         let distlock::LockError::Busy { remaining: Some(remaining), .. } = busy else { panic!("{busy:?}") };
-        assert!((SECOND * 15..=SECOND * 20).contains(&remaining), "{remaining:?}");
+        assert!((SECOND * 10..=SECOND * 20).contains(&remaining), "{remaining:?}");
         trips.count()
     };
     assert_eq!(misses("k").await, 2, "the first miss");

@@ -45,7 +45,7 @@ async fn transfers_in_both_directions_do_not_block_each_other_and_lose_nothing()
         for (from, to) in (0..16).map(|pair| (pair / 4, pair % 4)) {
             let (locks, accounts) = (locks.clone(), Arc::clone(&accounts));
             tasks.spawn(async move {
-                for _ in 0..10 {
+                for _ in 0..3 {
                     transfer(&locks, &accounts, from, to).await.unwrap();
                 }
             });

@@ -14,7 +14,8 @@ use tokio::{
     time::sleep,
 };
 
-use super::{SECOND, queue_has};
+use super::{SECOND, SOON, queue_has};
+use crate::lease::long_timeouts;
 
 fn current_thread() -> Runtime {
     Builder::new_current_thread().enable_all().build().unwrap()
@@ -41,7 +42,7 @@ async fn hold(locks: &LockManager) -> LockGuard {
 fn a_waiter_whose_runtime_stands_still_is_passed_over() {
     let server = RedisServer::start();
     let (driven, still) = (current_thread(), current_thread());
-    let locks = driven.block_on(LockManager::connect(server.url())).unwrap();
+    let locks = driven.block_on(long_timeouts::connect(&server.url())).unwrap();
     let held = still.block_on(hold(&locks));
     // The holder could leave its lease to this one, which is in the lease's own runtime.
     let mut stuck = Box::pin(locks.lock("k").fair(false).wait_forever().acquire());
@@ -55,17 +56,19 @@ fn a_waiter_whose_runtime_stands_still_is_passed_over() {
     let next = wait_elsewhere(&locks, SECOND * 20);
     driven.block_on(queue_has(&server, 2));
     std::thread::sleep(SECOND * 4);
+    let messages = driven.block_on(server.calls(&["publish"]));
     let released = Instant::now();
     driven.block_on(held.release()).unwrap();
     let granted = next.join().unwrap().unwrap();
-    assert!(granted - released < SECOND, "it took {:?}", granted - released);
+    assert_eq!(driven.block_on(server.calls(&["publish"])), messages + 1, "one hand-over");
+    assert!(granted - released < SOON, "it took {:?}", granted - released);
 }
 
 #[test]
 fn a_release_from_another_runtime_wakes_the_waiters_of_the_leases_own() {
     let server = RedisServer::start();
     let (mine, other) = (current_thread(), current_thread());
-    let locks = other.block_on(LockManager::connect(server.url())).unwrap();
+    let locks = other.block_on(long_timeouts::connect(&server.url())).unwrap();
     let (take_guard, guard) = oneshot::channel();
     let waiter = {
         let locks = locks.clone();
@@ -78,7 +81,7 @@ fn a_release_from_another_runtime_wakes_the_waiters_of_the_leases_own() {
     };
     let held = guard.blocking_recv().unwrap();
     // The waiter now listens for the release, which it expects from its own runtime.
-    std::thread::sleep(SECOND);
+    other.block_on(queue_has(&server, 1));
     other.block_on(async {
         let told = server.calls(&["publish"]).await;
         held.release().await.unwrap();
@@ -92,7 +95,7 @@ fn a_release_from_another_runtime_wakes_the_waiters_of_the_leases_own() {
 fn a_hand_over_that_another_runtime_is_told_of_ends_no_lease() {
     let server = RedisServer::start();
     let (mine, other) = (current_thread(), current_thread());
-    let locks = mine.block_on(LockManager::connect(server.url())).unwrap();
+    let locks = mine.block_on(long_timeouts::connect(&server.url())).unwrap();
     let held = mine.block_on(hold(&locks));
     // The server tells a waiter of its lease over the channel of its own runtime.
     let waited = mine.block_on(async {
@@ -103,7 +106,7 @@ fn a_hand_over_that_another_runtime_is_told_of_ends_no_lease() {
     });
     other.block_on(async {
         let _theirs =
-            LockManager::connect(server.url()).await.unwrap().lock("theirs").acquire().await.unwrap();
+            long_timeouts::connect(&server.url()).await.unwrap().lock("theirs").acquire().await.unwrap();
         let waiter = tokio::spawn(locks.lock("theirs").wait_forever().acquire());
         eventually(SECOND * 5, || async { server.waiters_of("lock:theirs").await == 1 }).await;
         let value: String = server.command(&["GET", "lock:k"]).await;
@@ -149,7 +152,7 @@ async fn turns_until(
 #[test]
 fn no_runtime_leaves_a_gap_in_which_nobody_has_the_key() {
     let server = RedisServer::start();
-    let locks = current_thread().block_on(LockManager::connect(server.url())).unwrap();
+    let locks = current_thread().block_on(long_timeouts::connect(&server.url())).unwrap();
     let end = Instant::now() + SECOND * 3;
     let gaps = Arc::new(Mutex::new((Instant::now(), Duration::ZERO)));
     let workers: Vec<_> = (0..3)

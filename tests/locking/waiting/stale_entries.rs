@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use distlock::{Acquired, Enqueue, Hint, Key, NextWaiter, OwnerToken, RedisStore, Store};
+use distlock::{Acquired, Enqueue, Hint, Key, LockManager, NextWaiter, OwnerToken, RedisStore, Store};
 use test_support::{DelayingProxy, Delays, Proxy, RedisServer, eventually, in_time};
 use tokio::time::{Instant, sleep};
 
 use super::{SECOND, SOON, gets, manager, queue_has, wait_for};
+use crate::lease::long_timeouts;
 
 const TTL: Duration = Duration::from_secs(600);
 
@@ -24,7 +25,7 @@ async fn a_hand_over_message_that_arrives_after_its_lease_expired_grants_nothing
     let ttl = Duration::from_millis(600);
     let server = RedisServer::start();
     let proxy = DelayingProxy::to(server.port(), Delays { messages: SECOND * 2, ..Delays::default() }).await;
-    let (others, store) = (manager(server.url()).await, RedisStore::open(&proxy.url()).unwrap());
+    let (others, store) = (manager(server.url()).await, long_timeouts::open(&proxy.url()).unwrap());
     let (first, owner) = (others.lock("k").acquire().await.unwrap(), OwnerToken::random());
     enqueue(&store, &owner, ttl).await;
     first.release().await.unwrap();
@@ -42,7 +43,9 @@ async fn a_hand_over_message_that_arrives_after_its_lease_expired_grants_nothing
 async fn a_waiter_that_gives_up_leaves_the_queue_even_if_its_first_release_is_lost() {
     let server = RedisServer::start();
     let proxy = Proxy::to(server.port()).await;
-    let (holder, waiting) = (manager(server.url()).await, manager(proxy.url()).await);
+    let holder = manager(server.url()).await;
+    // The first release has to time out.
+    let waiting = LockManager::connect(proxy.url()).await.unwrap();
     let held = holder.lock("k").acquire().await.unwrap();
     let waiter = wait_for(waiting.lock("k"));
     queue_has(&server, 1).await;
@@ -57,7 +60,7 @@ async fn a_waiter_that_gives_up_leaves_the_queue_even_if_its_first_release_is_lo
 async fn a_holder_s_release_never_hands_the_key_to_its_own_old_entry() {
     for first_release_is_lost in [false, true] {
         let server = RedisServer::start();
-        let store = RedisStore::open(&server.url()).unwrap();
+        let store = long_timeouts::open(&server.url()).unwrap();
         let (first, owner) = (OwnerToken::random(), OwnerToken::random());
         store.acquire(&key(), &first, TTL, false).await.unwrap();
         enqueue(&store, &owner, TTL).await;
@@ -114,7 +117,7 @@ async fn entries_of_dead_processes_leave_a_queue_that_a_live_waiter_keeps() {
     let server = RedisServer::start();
     let proxy = Proxy::to(server.port()).await;
     let held = manager(server.url()).await.lock("k").acquire().await.unwrap();
-    let dead = RedisStore::open(&proxy.url()).unwrap();
+    let dead = long_timeouts::open(&proxy.url()).unwrap();
     enqueue(&dead, &OwnerToken::random(), TTL).await;
     let alive = wait_for(manager(server.url()).await.lock("k"));
     queue_has(&server, 2).await;

@@ -10,13 +10,13 @@ use std::{
 };
 
 use distlock::{
-    Acquired, Enqueue, HolderId, Key, LockError, LockGuard, LockManager, LockRequest, OwnerToken, RedisStore,
-    Store,
+    Acquired, Enqueue, HolderId, Key, LockError, LockGuard, LockManager, LockRequest, OwnerToken, Store,
 };
 use test_support::{RedisServer, eventually, in_time};
 use tokio::{runtime::Builder, task::JoinSet, time::sleep};
 
 use super::{SECOND, SOON, gets, manager, own_questions, queue_has, scripts, wait_for};
+use crate::lease::long_timeouts;
 
 /// Long enough that no lease is renewed during a test.
 const TTL: Duration = Duration::from_secs(3600);
@@ -113,7 +113,7 @@ async fn the_last_waiter_of_a_chain_sends_nothing_but_the_release_of_the_lease()
 #[tokio::test]
 async fn a_registered_owner_that_acquired_with_a_plain_command_is_released() {
     let server = RedisServer::start();
-    let (store, key) = (RedisStore::open(&server.url()).unwrap(), Key::new("lock", "k").unwrap());
+    let (store, key) = (long_timeouts::open(&server.url()).unwrap(), Key::new("lock", "k").unwrap());
     let [earlier, registered] = [(); 2].map(|()| OwnerToken::random());
     // Only a connection that has waited before is subscribed.
     let enqueue = Enqueue::new(tokio::time::Instant::now()).contended(true);
@@ -238,7 +238,8 @@ async fn a_manager_that_can_queue_passes_leases_on_without_a_rival() {
 async fn a_manager_that_cannot_queue_releases_the_key_after_every_call() {
     let server = RedisServer::start();
     let client = redis::Client::open(server.url()).unwrap();
-    let connection = client.get_multiplexed_async_connection().await.unwrap();
+    let connection =
+        client.get_multiplexed_async_connection_with_config(&long_timeouts::config()).await.unwrap();
     let supplied = LockManager::builder().connection(connection).connect().await.unwrap();
     server.command::<()>(&["ACL", "SETUSER", "default", "resetchannels"]).await;
     for locks in [supplied, manager(server.url()).await] {
