@@ -6,16 +6,10 @@ use std::{
     time::Duration,
 };
 
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
-use crate::{
-    Gate, RedisCluster, RedisServer, eventually,
-    redis_cluster::source,
-    redis_server::{is_redis_7, query},
-};
+use crate::{Gate, RedisCluster, RedisServer, eventually, redis_cluster::source, redis_server::is_redis_7};
 
-/// How long a server has to answer.
-const ANSWERS: Duration = Duration::from_millis(500);
 /// The longest that a cluster takes to agree after a fault.
 const SETTLES: Duration = Duration::from_secs(60);
 
@@ -177,7 +171,7 @@ impl RedisCluster {
     /// Lets a primary take no more writes, until its replica has all of them. Answers false if that takes
     /// longer than two seconds.
     pub async fn replica_catches_up(&self, primary: usize, replica: usize) -> bool {
-        let _ = ask_for::<()>(&self.servers[primary], &["CLIENT", "PAUSE", "4000", "WRITE"]).await;
+        let _ = self.servers[primary].try_command::<()>(&["CLIENT", "PAUSE", "4000", "WRITE"]).await;
         for _ in 0..100 {
             let offset = async |at: usize, field: &str| {
                 let info = ask(&self.servers[at], &["INFO", "replication"]).await?;
@@ -210,7 +204,7 @@ async fn view_of(server: &RedisServer) -> Option<Vec<(u16, u16, u16)>> {
 
 /// The ranges of slots: first, last, and the port of their primary.
 async fn slots(server: &RedisServer) -> Option<Vec<(u16, u16, u16)>> {
-    let ranges: Vec<Vec<redis::Value>> = ask_for(server, &["CLUSTER", "SLOTS"]).await?;
+    let ranges: Vec<Vec<redis::Value>> = server.try_command(&["CLUSTER", "SLOTS"]).await?;
     let read = |range: Vec<redis::Value>| {
         let [first, last, primary, ..] = &range[..] else { return None };
         let (_, port): (String, u16) = match primary {
@@ -227,10 +221,5 @@ async fn slots(server: &RedisServer) -> Option<Vec<(u16, u16, u16)>> {
 }
 
 async fn ask(server: &RedisServer, words: &[&str]) -> Option<String> {
-    ask_for(server, words).await
-}
-
-/// The answer of a server that is up.
-pub(crate) async fn ask_for<T: redis::FromRedisValue>(server: &RedisServer, words: &[&str]) -> Option<T> {
-    timeout(ANSWERS, query(&server.url(), words)).await.ok()?.ok()
+    server.try_command(words).await
 }

@@ -311,6 +311,7 @@ fn template() -> &'static Path {
         if !template.join("data/PG_VERSION").exists() {
             // A process that is killed halfway must not leave a broken template behind.
             let partial = PathBuf::from(format!("{}.{}", template.display(), process::id()));
+            let _ = fs::remove_dir_all(&partial);
             create_template(&partial);
             let _ = fs::remove_dir_all(&template);
             fs::rename(partial, &template).expect("the template is in place");

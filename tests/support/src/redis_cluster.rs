@@ -11,7 +11,8 @@ use redis::FromRedisValue;
 
 use crate::{
     Gate, RedisServer, Role,
-    redis_server::{cluster_ports, free_port, is_redis_7},
+    ports::{cluster_ports, free_port},
+    redis_server::is_redis_7,
 };
 
 /// How many hash slots a cluster has.
@@ -97,7 +98,8 @@ impl RedisCluster {
         let (has_gates, by_tls) = (way == Way::Gates, way == Way::Tls);
         let primaries = 3;
         let count = if replicas { 2 * primaries } else { primaries };
-        // Ports are given out once in a process, and another process rarely takes one in between.
+        // Without replicas nothing can fail over, and a short timeout would only let a stall take the cluster down.
+        let node_timeout_ms = if replicas { "1000" } else { "15000" };
         let ports: Vec<_> = (0..count).map(|_| cluster_ports()).collect();
         let gate = |(port, bus): &(u16, u16)| [Gate::to(*port), Gate::to(*bus)];
         let gates: Vec<_> = ports.iter().filter(|_| has_gates).map(gate).collect();
@@ -110,7 +112,7 @@ impl RedisCluster {
             let port = if by_tls { free_port() } else { port };
             let (told_port, told_bus) = (told[at].0.to_string(), told[at].1.to_string());
             let mut all = vec!["--cluster-enabled", "yes", "--cluster-config-file", "nodes.conf"];
-            all.extend(["--cluster-node-timeout", "1000", "--cluster-replica-validity-factor", "0"]);
+            all.extend(["--cluster-node-timeout", node_timeout_ms, "--cluster-replica-validity-factor", "0"]);
             if is_redis_7() {
                 all.extend(["--cluster-port", &bus]);
             }
@@ -399,11 +401,10 @@ fn nodes(ports: &[(u16, u16)], primaries: usize, me: usize) -> String {
     format!("{lines}vars currentEpoch {primaries} lastVoteEpoch 0\n")
 }
 
-/// Sends one command over a new connection; `None` if the server does not answer within a second.
+/// Sends one command over a new connection; `None` if the server does not respond.
 fn ask<T: FromRedisValue>(server: &RedisServer, words: &[&str]) -> Option<T> {
-    let second = Duration::from_secs(1);
     let client = redis::Client::open(server.url()).ok()?;
-    let mut connection = client.get_connection_with_timeout(second).ok()?;
-    connection.set_read_timeout(Some(second)).ok()?;
+    let mut connection = client.get_connection_with_timeout(server.timeout()).ok()?;
+    connection.set_read_timeout(Some(server.timeout())).ok()?;
     redis::cmd(words[0]).arg(&words[1..]).query(&mut connection).ok()
 }

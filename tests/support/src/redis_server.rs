@@ -4,16 +4,22 @@ use std::{
     ffi::OsString,
     fs::File,
     io::{BufRead, BufReader, Read, Write},
-    net::TcpListener,
     os::unix::process::CommandExt,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     sync::{
         OnceLock,
-        atomic::{AtomicU32, Ordering},
+        atomic::{AtomicBool, Ordering},
     },
     thread,
     time::Duration,
+};
+
+use redis::aio::MultiplexedConnection;
+
+use crate::{
+    ports::{cluster_ports, free_port},
+    temp_dir::create_directory,
 };
 
 /// A Redis server on a free port, with an empty data set. It is killed, and its files are removed, when the
@@ -26,6 +32,7 @@ pub struct RedisServer {
     keeper: Option<Child>,
     /// The server's process id. Set by `try_start`.
     process: String,
+    is_paused: AtomicBool,
     settings: Vec<String>,
     /// A file that the server finds in its directory at each start, by name and text.
     file: Option<(&'static str, String)>,
@@ -60,22 +67,6 @@ const LOGS: &str = "DISTLOCK_TEST_LOGS";
 /// Returns the program of the servers.
 fn program() -> OsString {
     std::env::var_os(PROGRAM).unwrap_or_else(|| "redis-server".into())
-}
-
-/// Returns free ports for a node of a cluster and for its bus, which is 10,000 above before Redis 7.
-pub(crate) fn cluster_ports() -> (u16, u16) {
-    if is_redis_7() {
-        return (free_port(), free_port());
-    }
-    loop {
-        // The bus is 10,000 above the port. A number of the upper half is that of a bus: if it were left out, all
-        // processes that begin there would go on at the same place.
-        let (free, half) = (free_port(), FIRST + 10_000);
-        let (port, bus) = if free < half { (free, free + 10_000) } else { (free - 10_000, free) };
-        if [port, bus].iter().all(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()) {
-            return (port, bus);
-        }
-    }
 }
 
 /// Whether the program is Redis 7 or later, or Valkey, and knows the settings that Redis 7 brought.
@@ -129,14 +120,22 @@ impl RedisServer {
     }
 
     fn at(port: u16, settings: &[&str], file: Option<(&'static str, String)>) -> Self {
-        let directory = std::env::temp_dir().join(format!("distlock-test-{}-{port}", std::process::id()));
+        let directory = create_directory();
         // Redis 6.2 allows DEBUG to all, and does not know the setting.
         let settings = match settings {
             ["--enable-debug-command", _, rest @ ..] if !is_redis_7() => rest,
             all => all,
         };
         let settings = settings.iter().map(|setting| (*setting).to_owned()).collect();
-        Self { port, directory, keeper: None, process: String::new(), settings, file }
+        Self {
+            port,
+            directory,
+            keeper: None,
+            process: String::new(),
+            is_paused: AtomicBool::new(false),
+            settings,
+            file,
+        }
     }
 
     /// Starts a Sentinel that watches no server.
@@ -209,6 +208,7 @@ impl RedisServer {
             .expect("a shell");
         let mut output = BufReader::new(keeper.stdout.take().expect("the shell's output"));
         self.keeper = Some(keeper);
+        self.is_paused.store(false, Ordering::Relaxed);
         let mut process = String::new();
         output.read_line(&mut process).expect("the server's process id");
         process.trim().clone_into(&mut self.process);
@@ -257,12 +257,14 @@ impl RedisServer {
 
     /// Suspends the server (SIGSTOP): its connections stay open, and nothing is answered.
     pub fn pause(&self) {
+        self.is_paused.store(true, Ordering::Relaxed);
         self.signal("STOP");
     }
 
     /// Ends a [`pause`](Self::pause).
     pub fn resume(&self) {
         self.signal("CONT");
+        self.is_paused.store(false, Ordering::Relaxed);
     }
 
     fn signal(&self, signal: &str) {
@@ -273,6 +275,12 @@ impl RedisServer {
     /// Returns `redis://127.0.0.1:port/`.
     pub fn url(&self) -> String {
         format!("redis://127.0.0.1:{}/", self.port)
+    }
+
+    /// Returns the [`url`](Self::url) with distlock's network timeouts raised, for a test that is not about them.
+    /// Append more parameters with `&`.
+    pub fn url_with_long_timeouts(&self) -> String {
+        format!("{0}?connect_timeout={1}s&response_timeout={1}s", self.url(), TIMEOUT.as_secs())
     }
 
     /// Returns the port that the server listens on. It stays the same over restarts.
@@ -296,7 +304,17 @@ impl RedisServer {
             Some(pair) => self.url().replace("redis://", &format!("redis://:{}@", pair[1])),
             None => self.url(),
         };
-        ask(&url, words, PATIENCE).await.expect("an answer")
+        send(&url, words, TIMEOUT).await.expect("an answer")
+    }
+
+    /// Sends one command to a server that may be down or paused. Returns `None` on any failure.
+    pub(crate) async fn try_command<T: redis::FromRedisValue>(&self, words: &[&str]) -> Option<T> {
+        send(&self.url(), words, self.timeout()).await.ok()
+    }
+
+    /// Returns how long to wait for a response. A server that is only slow must not be reported as down.
+    pub(crate) fn timeout(&self) -> Duration {
+        if self.is_paused.load(Ordering::Relaxed) { Duration::from_millis(500) } else { TIMEOUT }
     }
 
     /// Sends a command that only reads. A replica in a cluster answers it, too.
@@ -307,15 +325,14 @@ impl RedisServer {
     pub async fn read_only<T: redis::FromRedisValue>(&self, words: &[&str]) -> T {
         let mut all = redis::pipe();
         all.cmd("READONLY").ignore().cmd(words[0]).arg(&words[1..]);
-        let client = redis::Client::open(self.url()).expect("a URL");
-        let mut connection = client.get_multiplexed_async_connection().await.expect("a connection");
+        let mut connection = connect(&self.url(), TIMEOUT).await.expect("a connection");
         let (answer,): (T,) = all.query_async(&mut connection).await.expect("an answer");
         answer
     }
 
     /// Returns whether the server accepts writes. One that is down does not.
     pub async fn is_primary(&self) -> bool {
-        let role = query::<Vec<redis::Value>>(&self.url(), &["ROLE"]).await.unwrap_or_default();
+        let role = self.try_command::<Vec<redis::Value>>(&["ROLE"]).await.unwrap_or_default();
         role.first() == Some(&redis::Value::BulkString(b"master".to_vec()))
     }
 
@@ -403,42 +420,20 @@ impl Drop for RedisServer {
 }
 
 /// How long a server has to answer a test that needs the answer. A busy machine may take seconds.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Sends one command over a new connection. A server that may be down or suspended is given up soon.
-pub(crate) async fn query<T: redis::FromRedisValue>(url: &str, words: &[&str]) -> redis::RedisResult<T> {
-    ask(url, words, Duration::from_secs(1)).await
+async fn connect(url: &str, timeout: Duration) -> redis::RedisResult<MultiplexedConnection> {
+    let config = redis::AsyncConnectionConfig::new()
+        .set_connection_timeout(Some(timeout))
+        .set_response_timeout(Some(timeout));
+    redis::Client::open(url)?.get_multiplexed_async_connection_with_config(&config).await
 }
 
-async fn ask<T: redis::FromRedisValue>(
+async fn send<T: redis::FromRedisValue>(
     url: &str,
     words: &[&str],
-    patience: Duration,
+    timeout: Duration,
 ) -> redis::RedisResult<T> {
-    let config = redis::AsyncConnectionConfig::new()
-        .set_connection_timeout(Some(patience))
-        .set_response_timeout(Some(patience));
-    let client = redis::Client::open(url)?;
-    let mut connection = client.get_multiplexed_async_connection_with_config(&config).await?;
-    let mut command = redis::cmd(words[0]);
-    command.arg(&words[1..]).query_async(&mut connection).await
-}
-
-/// The first port that is given to servers.
-const FIRST: u16 = 10_000;
-
-/// Returns a port on which nothing listens at the moment. It is below the ports that systems give to outgoing
-/// connections, so that it stays free while its server is down, and a process never gets the same port twice.
-#[expect(clippy::missing_panics_doc, reason = "the remainder is always a port")]
-pub fn free_port() -> u16 {
-    const PORTS: u32 = 20_000;
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    loop {
-        // Processes that run side by side begin in different places.
-        let number = std::process::id().wrapping_mul(97).wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed));
-        let port = FIRST + u16::try_from(number % PORTS).expect("a port");
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
-            return port;
-        }
-    }
+    let mut connection = connect(url, timeout).await?;
+    redis::cmd(words[0]).arg(&words[1..]).query_async(&mut connection).await
 }

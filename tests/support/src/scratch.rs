@@ -1,7 +1,6 @@
 //! A temporary directory for a server that refuses to run as root.
 
 use std::{
-    env,
     ffi::OsStr,
     fs::{self, File, Permissions},
     os::unix::{
@@ -9,12 +8,11 @@ use std::{
         process::CommandExt,
     },
     path::{Path, PathBuf},
-    process::{self, Child, Command, Stdio},
-    sync::{
-        OnceLock,
-        atomic::{AtomicU32, Ordering},
-    },
+    process::{Child, Command, Stdio},
+    sync::OnceLock,
 };
+
+use crate::temp_dir::create_directory;
 
 /// The user and group id of `nobody`.
 pub const NOBODY: u32 = 65_534;
@@ -37,11 +35,7 @@ pub(crate) struct Scratch {
 impl Scratch {
     /// `pid_file` is where the server writes its process id, relative to the directory.
     pub(crate) fn new(pid_file: &str) -> Self {
-        static NEXT: AtomicU32 = AtomicU32::new(0);
-        let name = format!("distlock-test-{}-sql{}", process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
-        let path = env::temp_dir().join(name);
-        let _ = fs::remove_dir_all(&path);
-        fs::create_dir(&path).expect("a directory for the server");
+        let path = create_directory();
         give_to_server(&path);
         let cleaner = Command::new("sh")
             .args(["-c", CLEAN_UP, "sh"])

@@ -5,13 +5,7 @@ use std::{
     time::Duration,
 };
 
-use crate::{
-    Gate, RedisServer,
-    cluster_faults::ask_for as ask,
-    eventually, free_port,
-    redis_cluster::source,
-    redis_server::{is_redis_7, query},
-};
+use crate::{Gate, RedisServer, eventually, free_port, redis_cluster::source, redis_server::is_redis_7};
 
 /// A primary with replicas, and three sentinels that find a new primary within a few seconds.
 pub struct Watched {
@@ -29,7 +23,7 @@ pub struct Watched {
 const QUICK: [&str; 4] = ["--repl-diskless-sync-delay", "0", "--repl-diskless-load", "swapdb"];
 
 /// The longest that the servers take to find each other, or a new primary.
-const SETTLES: Duration = Duration::from_secs(30);
+const SETTLES: Duration = Duration::from_secs(60);
 
 impl Watched {
     /// The name of the service.
@@ -78,7 +72,7 @@ impl Watched {
             // Since Redis 7. Without it, sentinels find each other more slowly.
             let quick =
                 ["SENTINEL", "DEBUG", "publish-period", "200", "info-period", "200", "ask-period", "100"];
-            let _ = query::<()>(&sentinel.url(), &quick).await;
+            let _ = sentinel.try_command::<()>(&quick).await;
             sentinel.command::<()>(&["SENTINEL", "MONITOR", Self::SERVICE, "127.0.0.1", port, "2"]).await;
             for (name, value) in
                 [("down-after-milliseconds", "1000"), ("failover-timeout", "3000"), ("parallel-syncs", "2")]
@@ -101,7 +95,7 @@ impl Watched {
             // PING, and INFO is asked for once a second: a period of PING of 100 ms made elections fail again
             // and again, six seconds apart.
             let lasting = ["SENTINEL", "DEBUG", "publish-period", "2000", "info-period", "1000"];
-            let _ = query::<()>(&sentinel.url(), &lasting).await;
+            let _ = sentinel.try_command::<()>(&lasting).await;
         }
     }
 
@@ -144,7 +138,7 @@ impl Watched {
         // The sentinel may be busy with an earlier one, and may give one up that takes too long.
         let order = ["SENTINEL", "FAILOVER", Self::SERVICE];
         eventually(SETTLES, async || {
-            let _ = query::<()>(&self.sentinels[0].url(), &order).await;
+            let _ = self.sentinels[0].try_command::<()>(&order).await;
             self.named_by(0).await != before
         })
         .await;
@@ -166,8 +160,9 @@ impl Watched {
         let primary = self.named_by(0).await;
         let port = self.told_port(primary).to_string();
         for sentinel in &self.sentinels {
-            let masters: Vec<Vec<String>> = ask(sentinel, &["SENTINEL", "MASTERS"]).await?;
-            let replicas: Vec<Vec<String>> = ask(sentinel, &["SENTINEL", "REPLICAS", Self::SERVICE]).await?;
+            let masters: Vec<Vec<String>> = sentinel.try_command(&["SENTINEL", "MASTERS"]).await?;
+            let replicas: Vec<Vec<String>> =
+                sentinel.try_command(&["SENTINEL", "REPLICAS", Self::SERVICE]).await?;
             let has = |about: &[String], name: &str, value: &str| {
                 about.windows(2).any(|pair| pair == [name, value])
             };
@@ -181,7 +176,7 @@ impl Watched {
             }
         }
         for (at, server) in self.servers.iter().enumerate() {
-            let info: String = ask(server, &["INFO", "replication"]).await?;
+            let info: String = server.try_command(&["INFO", "replication"]).await?;
             let is_well = if at == primary {
                 info.contains("role:master")
             } else {

@@ -3,6 +3,7 @@
 use std::{
     env,
     fs::{self, Permissions},
+    io::ErrorKind,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     process,
@@ -20,11 +21,7 @@ impl TempDir {
     #[must_use]
     #[expect(clippy::new_without_default, reason = "a default value should not create files")]
     pub fn new() -> Self {
-        static NEXT: AtomicU32 = AtomicU32::new(0);
-        let name = format!("distlock-test-{}-dir{}", process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
-        let path = env::temp_dir().canonicalize().expect("a temporary directory").join(name);
-        let _ = fs::remove_dir_all(&path);
-        fs::create_dir(&path).expect("a new directory");
+        let path = create_directory().canonicalize().expect("a temporary directory");
         fs::set_permissions(&path, Permissions::from_mode(0o755)).expect("the directory's mode");
         Self(path)
     }
@@ -53,5 +50,20 @@ impl Drop for TempDir {
         // A test may have taken the permissions away.
         let _ = fs::set_permissions(self.locks(), Permissions::from_mode(0o700));
         let _ = fs::remove_dir_all(&self.0);
+    }
+}
+
+/// Creates an empty directory in the system's temporary directory. The caller removes it.
+pub(crate) fn create_directory() -> PathBuf {
+    static NEXT: AtomicU32 = AtomicU32::new(0);
+    loop {
+        let name = format!("distlock-test-{}-{}", process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
+        let path = env::temp_dir().join(name);
+        match fs::create_dir(&path) {
+            Ok(()) => return path,
+            // An earlier process with the same id left it behind, possibly as another user.
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+            Err(error) => panic!("failed to create {}: {error}", path.display()),
+        }
     }
 }

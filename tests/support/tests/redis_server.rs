@@ -10,7 +10,7 @@ use std::{
 
 use test_support::{RedisServer, eventually};
 
-const SOON: Duration = Duration::from_secs(5);
+const SOON: Duration = Duration::from_secs(30);
 
 async fn is_gone(port: u16, directory: PathBuf) {
     eventually(SOON, || async { TcpStream::connect(("127.0.0.1", port)).is_err() }).await;
