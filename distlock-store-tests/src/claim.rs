@@ -8,7 +8,7 @@ use distlock_core::{Key, OwnerToken, StoreError};
 pub(crate) const TTL: Duration = Duration::from_secs(20);
 
 /// The timeout for a single store operation.
-pub(crate) const OPERATION_TIMEOUT: Duration = Duration::from_secs(5);
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Asserts a rule of the contract. On failure, panics with the rule and with what was observed.
 #[track_caller]

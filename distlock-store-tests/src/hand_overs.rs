@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use crate::{
     claim::{TTL, claim, complete},
     owner::Owner,
-    queues::{Fixture, Handles, IDEMPOTENT, LATER, LEAVES},
+    queues::{Fixture, HEAD_START, Handles, IDEMPOTENT, LATER, LEAVES},
     waiter::{HANDS_OVER, INCREASES, Waiter},
 };
 
@@ -88,9 +88,8 @@ async fn a_named_waiter_is_served_if_it_has_waited_longest(handles: Handles<'_>)
     for has_rival in [false, true] {
         let fixture = Fixture::new(handles, "named").await;
         warm_up(&fixture).await;
-        let named = fixture.waiter_at_one("the handoff candidate");
+        let named = fixture.waiter_at_one("the handoff candidate").backdated(HEAD_START);
         claim(named.register(), REGISTERS, "`register_waiter` is false on a handle that has had waiters");
-        sleep(LATER).await;
         let rival = fixture.waiter_at_two("the competing waiter");
         if has_rival {
             rival.join().await;

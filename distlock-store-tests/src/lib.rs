@@ -32,7 +32,7 @@
 //!
 //! # Timing
 //! The checks sleep for about two seconds in total, to let leases expire. Each store operation times out
-//! after five seconds.
+//! after 20 seconds, and a waiter must get its hint within 5 seconds of the release.
 //!
 //! You can test an in-process store that uses tokio's clock with [paused
 //! time](https://docs.rs/tokio/latest/tokio/time/fn.pause.html). A store that talks to a server needs real
@@ -73,7 +73,7 @@ mod waiter;
 /// It also uses the longest possible key, and sends 512 renewals at once, as a manager may.
 ///
 /// # Panics
-/// Panics if the store violates the contract, or if an operation fails or takes longer than five seconds.
+/// Panics if the store violates the contract, or if an operation fails or takes longer than 20 seconds.
 ///
 /// # Cancel safety
 /// If you drop this future, it may leave leases of up to 200 seconds in the store.
@@ -96,7 +96,7 @@ pub async fn contract(store: &dyn Store) {
 /// and a key's tokens increase with every grant.
 ///
 /// # Panics
-/// Panics if the store violates the contract, or if an operation fails or takes longer than five seconds.
+/// Panics if the store violates the contract, or if an operation fails or takes longer than 20 seconds.
 ///
 /// # Cancel safety
 /// If you drop this future, it may leave a lease of up to 20 seconds in the store.
@@ -119,7 +119,7 @@ pub async fn fencing(store: &dyn Store) {
 /// The store's clock must be within 50 ms of this host's clock.
 ///
 /// # Panics
-/// Panics if the store violates the contract, or if an operation fails or takes longer than five seconds.
+/// Panics if the store violates the contract, or if an operation fails or takes longer than 20 seconds.
 ///
 /// # Cancel safety
 /// If you drop this future, it may leave a lease of up to 20 seconds in the store.
@@ -140,7 +140,7 @@ pub async fn quorum_node(store: &dyn Store) {
 /// lease must last for the remaining TTL, and a fenced lease must raise the fencing counter.
 ///
 /// # Panics
-/// Panics if the store violates the contract, or if an operation fails or takes longer than five seconds.
+/// Panics if the store violates the contract, or if an operation fails or takes longer than 20 seconds.
 ///
 /// `take_again` is optional. A store that keeps the default implementation is valid, but fails this check.
 ///
@@ -163,7 +163,7 @@ pub async fn heal(store: &dyn Store) {
 /// force-unlocking only the specified holder.
 ///
 /// # Panics
-/// Panics if the store violates the contract, or if an operation fails or takes longer than five seconds.
+/// Panics if the store violates the contract, or if an operation fails or takes longer than 20 seconds.
 ///
 /// `list` and `break_lock` are optional. A store that keeps the default implementation is valid, but fails
 /// this check.
@@ -187,7 +187,7 @@ pub async fn holders(store: &dyn Store) {
 /// can read that record until it expires or is deleted.
 ///
 /// # Panics
-/// Panics if the store violates the contract, or if an operation fails or takes longer than five seconds.
+/// Panics if the store violates the contract, or if an operation fails or takes longer than 20 seconds.
 ///
 /// `mark_done` and `done` are optional. A store that keeps the default implementation is valid, but fails
 /// this check.
@@ -217,7 +217,7 @@ pub async fn once(store: &dyn Store) {
 /// connected to the same server, or two clones of an in-memory store.
 ///
 /// # Panics
-/// Panics if the store violates the contract, or if an operation fails or takes longer than five seconds.
+/// Panics if the store violates the contract, or if an operation fails or takes longer than 20 seconds.
 ///
 /// # Cancel safety
 /// If you drop this future, it may leave leases of up to 20 seconds and wait queue entries in the store.
@@ -244,7 +244,7 @@ pub async fn wait_queue(one: &dyn Store, two: &dyn Store) {
 /// This keeps a stalled waiter from blocking the others for long.
 ///
 /// # Panics
-/// Panics if the store violates the contract, or if an operation fails or takes longer than five seconds.
+/// Panics if the store violates the contract, or if an operation fails or takes longer than 20 seconds.
 ///
 /// # Cancel safety
 /// If you drop this future, it may leave leases of up to 20 seconds and wait queue entries in the store.
@@ -270,7 +270,7 @@ pub async fn hand_over(one: &dyn Store, two: &dyn Store) {
 /// `inspect_all` on it.
 ///
 /// # Panics
-/// Panics if the store violates the contract, or if an operation fails or takes longer than five seconds.
+/// Panics if the store violates the contract, or if an operation fails or takes longer than 20 seconds.
 ///
 /// Semaphores are optional. A store that does not set `Capabilities::permits` is valid, but fails this check.
 ///
@@ -293,7 +293,7 @@ pub async fn permits(store: &dyn Store) {
 /// no reader overtakes a waiting writer. `inspect`, `list` and `break_lock` treat all readers as one holder.
 ///
 /// # Panics
-/// Panics if the store violates the contract, or if an operation fails or takes longer than five seconds.
+/// Panics if the store violates the contract, or if an operation fails or takes longer than 20 seconds.
 ///
 /// Read-write locks are optional. A store that does not set `Capabilities::shared` is valid, but fails this
 /// check.

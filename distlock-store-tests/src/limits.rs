@@ -1,6 +1,6 @@
 //! Checks the store at the manager's limits: the longest key, and the most concurrent renewals.
 
-use std::hash::{BuildHasher, RandomState};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use distlock_core::{Acquired, MAX_KEY_BYTES, OwnerToken, Store, StoreFuture};
 use tokio::task::JoinSet;
@@ -22,9 +22,9 @@ pub(crate) async fn check(store: &dyn Store) {
     many_renewals_run_at_once(store, &keys).await;
 }
 
-/// Returns random letters and digits. A database would compress a repetitive key until it fits into an index.
+/// Returns pseudorandom letters and digits. A database would compress a repetitive key until it fits into an index.
 fn incompressible(len: usize) -> String {
-    let random = RandomState::new();
+    let random = BuildHasherDefault::<DefaultHasher>::default();
     let bytes = (0_u64..).flat_map(|at| random.hash_one(at).to_le_bytes());
     bytes.filter(u8::is_ascii_alphanumeric).map(char::from).take(len).collect()
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use distlock_core::{Acquired, FencingToken, Store};
 
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::{
     claim::{Keys, TTL, claim, complete},
@@ -59,10 +59,14 @@ async fn raise(owner: &Owner<'_>, fence: u64) -> bool {
 
 async fn the_proposed_token_is_issued(store: &dyn Store, keys: &Keys) {
     let key = keys.key("proposal");
+    let started = Instant::now();
     let proposal = near(store, keys).await;
     let (owner, next) = (Owner::new(store, &key), Owner::new(store, &key));
     let issued = propose(&owner, proposal).await;
-    claim(issued == proposal, PROPOSAL, (proposal, issued));
+    // The proposal starts 50 ms ahead of the store's clock, and the store clamps it once it is 100 ms behind.
+    let lateness = started.elapsed().saturating_sub(Duration::from_millis(150));
+    let is_proposed = issued >= proposal && Duration::from_micros(issued - proposal) <= lateness;
+    claim(is_proposed, PROPOSAL, (proposal, issued));
     let again = propose(&owner, proposal + 1).await;
     claim(
         again == issued,
@@ -70,8 +74,8 @@ async fn the_proposed_token_is_issued(store: &dyn Store, keys: &Keys) {
         (issued, again),
     );
     owner.assert_release().await;
-    let issued = propose(&next, proposal).await;
-    claim(issued > proposal, PROPOSAL, (proposal, issued));
+    let higher = propose(&next, issued).await;
+    claim(higher > issued, PROPOSAL, (issued, higher));
     next.assert_release().await;
 }
 

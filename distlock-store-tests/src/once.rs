@@ -45,7 +45,7 @@ async fn the_holder_records_completion(store: &dyn Store, keys: &Keys) {
     let key = keys.key("done");
     let (owner, other) = (Owner::new(store, &key), Owner::new(store, &key));
     claim(!mark(&owner, TTL, "").await, REJECTS, "returned true, although the key is free");
-    owner.take(TTL / 10).await;
+    owner.take(TTL / 2).await;
     claim(!mark(&other, TTL, "").await, REJECTS, "returned true for another owner");
     claim(done(&owner).await.is_none(), REJECTS, "a completion record was stored");
     let result = "{\"a\": 1}\n\u{e9}";

@@ -8,15 +8,19 @@ use tokio::time::{Instant, sleep};
 use crate::{
     claim::{Keys, TTL, claim},
     owner::Owner,
-    waiter::{ENQUEUES, INCREASES, LONGEST, Serving, Waiter},
+    waiter::{ENQUEUES, INCREASES, LONGEST, RENEW, Serving, Waiter},
 };
 
 pub(crate) const LEAVES: &str = "If the owner is queued, removes it from the wait queue and returns `true`.";
 pub(crate) const IDEMPOTENT: &str =
     "An operation may be sent twice, and the repeat must have no further effect.";
 
-/// The gap between two arrivals whose order matters. It must exceed the latency of a request.
+/// The gap between the response to one waiter and the arrival of the next, if their order matters.
 pub(crate) const LATER: Duration = Duration::from_millis(50);
+
+/// The lead of a waiter that sends a request after a later waiter has joined. A store that converts the start of
+/// the wait to its server's clock is off by the latency of that request, so the lead must exceed any latency.
+pub(crate) const HEAD_START: Duration = Duration::from_secs(5);
 
 /// Two handles to one store, and how that store may serve its waiters.
 #[derive(Clone, Copy)]
@@ -35,13 +39,9 @@ pub(crate) struct Fixture<'a> {
 
 impl<'a> Fixture<'a> {
     pub(crate) async fn new(handles: Handles<'a>, name: &str) -> Self {
-        Self::held_for(TTL, handles, name).await
-    }
-
-    async fn held_for(ttl: Duration, handles: Handles<'a>, name: &str) -> Self {
         let key = Keys::new().key(name);
         let holder = Owner::new(handles.one, &key);
-        holder.take(ttl).await;
+        holder.take(TTL).await;
         Self { handles, key, holder }
     }
 
@@ -86,17 +86,14 @@ async fn a_free_key_is_granted(handles: Handles<'_>) {
 
 async fn the_longest_waiting_is_served_first(handles: Handles<'_>) {
     let fixture = Fixture::new(handles, "order").await;
-    let mut waiters = Vec::new();
-    for (name, at_one) in [
-        ("the first waiter", true),
-        ("the second waiter", false),
-        ("the third waiter", false),
-        ("the last waiter", true),
-    ] {
-        let waiter = if at_one { fixture.waiter_at_one(name) } else { fixture.waiter_at_two(name) };
+    let waiters = [
+        fixture.waiter_at_one("the first waiter").backdated(HEAD_START * 3),
+        fixture.waiter_at_two("the second waiter").backdated(HEAD_START * 2),
+        fixture.waiter_at_two("the third waiter").backdated(HEAD_START),
+        fixture.waiter_at_one("the last waiter"),
+    ];
+    for waiter in &waiters {
         waiter.join().await;
-        waiters.push(waiter);
-        sleep(LATER).await;
     }
     fixture.holder.assert_release().await;
     for at in 0..waiters.len() {
@@ -114,11 +111,9 @@ async fn the_longest_waiting_is_served_first(handles: Handles<'_>) {
 
 async fn waiters_are_ordered_by_wait_start(handles: Handles<'_>) {
     let fixture = Fixture::new(handles, "since").await;
-    // A store that converts this time to its server's clock is off by the latency of the request.
-    let early = Instant::now() - Duration::from_secs(1);
+    let first = fixture.waiter_at_two("the waiter that waited longer").backdated(HEAD_START);
     let second = fixture.waiter_at_one("the waiter that enqueued first");
     second.join().await;
-    let first = fixture.waiter_at_two("the waiter that waited longer").since(early);
     first.join().await;
     fixture.holder.assert_release().await;
     second.assert_cannot_overtake().await;
@@ -143,9 +138,8 @@ async fn a_release_wakes_a_pending_hint(handles: Handles<'_>) {
 
 async fn a_repeated_attempt_is_idempotent(handles: Handles<'_>) {
     let fixture = Fixture::new(handles, "repeated").await;
-    let first = fixture.waiter_at_one("the first waiter");
+    let first = fixture.waiter_at_one("the first waiter").backdated(HEAD_START);
     first.join().await;
-    sleep(LATER).await;
     let second = fixture.waiter_at_two("the second waiter");
     second.join().await;
     for waiter in [&first, &second, &first] {
@@ -192,15 +186,15 @@ async fn a_waiter_that_gives_up_is_not_served(handles: Handles<'_>) {
 }
 
 async fn an_expired_key_goes_to_the_longest_waiting(handles: Handles<'_>) {
-    // Long enough for two waiters to join the queue.
-    let ttl = Duration::from_millis(500);
-    let fixture = Fixture::held_for(ttl, handles, "lapsed").await;
-    let first = fixture.waiter_at_two("the first waiter");
+    let fixture = Fixture::new(handles, "lapsed").await;
+    let first = fixture.waiter_at_two("the first waiter").backdated(HEAD_START);
     first.join().await;
-    sleep(LATER).await;
     let second = fixture.waiter_at_one("the second waiter");
     second.join().await;
-    sleep(ttl).await;
+    // Shorten the lease only now, so that it cannot expire before both waiters have joined.
+    let ttl = Duration::from_millis(100);
+    claim(fixture.holder.renew(ttl).await, RENEW, "a renewal that shortens the lease returned false");
+    sleep(ttl * 2).await;
     let denied = second.attempt().await;
     second.claim(matches!(denied, Acquired::Busy { .. }), LONGEST, denied);
     let granted = first.attempt().await;

@@ -6,7 +6,7 @@ use distlock_core::{Acquired, Enqueue, FencingToken, HandOver, Hint, Key, NextWa
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::{
-    claim::{OPERATION_TIMEOUT, TTL, claim, complete},
+    claim::{TTL, claim, complete},
     owner::Owner,
 };
 
@@ -20,7 +20,10 @@ pub(crate) const INCREASES: &str = "A number that increases with every fenced gr
     resource can reject writes from stale holders.";
 const LASTS: &str = "How long the lease lasts from `since` unless it is renewed.";
 const FENCE: &str = "The fencing token, if one was requested.";
-const RENEW: &str = "Sets the owner's lease to expire `ttl` from now.";
+pub(crate) const RENEW: &str = "Sets the owner's lease to expire `ttl` from now.";
+
+/// How long a waiter waits for its turn. This is well below [`TTL`], so that an expiry cannot pass for a handoff.
+const HINT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How a store may give the key to the next waiter.
 #[derive(Clone, Copy, PartialEq)]
@@ -57,8 +60,9 @@ impl<'a> Waiter<'a> {
         Self { owner: Owner::new(store, key), name, since: Instant::now(), ttl: TTL, fenced: false, serving }
     }
 
-    pub(crate) fn since(self, since: Instant) -> Self {
-        Self { since, ..self }
+    /// Moves the start of the wait into the past.
+    pub(crate) fn backdated(self, by: Duration) -> Self {
+        Self { since: self.since - by, ..self }
     }
 
     pub(crate) fn ttl(self, ttl: Duration) -> Self {
@@ -106,9 +110,9 @@ impl<'a> Waiter<'a> {
     }
 
     /// Follows the store's hints until the waiter holds the key, and returns its fencing token. Panics if that
-    /// takes longer than the operation timeout.
+    /// takes longer than [`HINT_TIMEOUT`].
     pub(crate) async fn await_turn(&self) -> Option<FencingToken> {
-        let end = Instant::now() + OPERATION_TIMEOUT;
+        let end = Instant::now() + HINT_TIMEOUT;
         while Instant::now() < end {
             match timeout_at(end, self.owner.store.hint(&self.owner.key, self.token())).await {
                 Ok(Hint::HandedOver(lease)) => {
@@ -130,7 +134,7 @@ impl<'a> Waiter<'a> {
             Serving::HandOver => "`Hint::HandedOver`",
             Serving::HandOverOrWake => "hint that led to a grant",
         };
-        self.claim(false, self.serving.rule(), format!("no {missing} within {OPERATION_TIMEOUT:?}"));
+        self.claim(false, self.serving.rule(), format!("no {missing} within {HINT_TIMEOUT:?}"));
         unreachable!("`claim` panics")
     }
 

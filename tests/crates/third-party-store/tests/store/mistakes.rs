@@ -125,7 +125,7 @@ impl Store for Mistaken {
         match self.mistake {
             M::ForgetsTheNamedWaiter => return self.store.release(key, owner),
             M::PutsTheNamedWaiterFirst => next.waiting_since -= Duration::from_secs(1),
-            M::PutsTheNamedWaiterLast => next.waiting_since += Duration::from_secs(1),
+            M::PutsTheNamedWaiterLast => next.waiting_since += LONG,
             _ => {}
         }
         self.store.release_and_hand_over(key, owner, next)
