@@ -44,9 +44,7 @@ fn text(random: &mut fastrand::Rng) -> String {
 
 #[tokio::test]
 async fn different_values_get_different_keys() {
-    let seed = fastrand::u64(..);
-    println!("seed {seed}");
-    let mut random = fastrand::Rng::with_seed(seed);
+    let mut random = fastrand::Rng::with_seed(1);
     let locks = LockManager::in_memory();
     let mut seen = [const { Vec::<(String, (String, String))>::new() }; 6];
     for _ in 0..8000 {

@@ -278,7 +278,7 @@ async fn record(server: &RedisServer) -> (String, Vec<String>) {
 #[ignore = "needs Redis; ./test.sh runs the tests with servers"]
 async fn a_record_holds_only_hashes_of_the_request() {
     let server = RedisServer::start();
-    let locks = LockManager::connect(&server.url()).await.unwrap();
+    let locks = LockManager::connect(&server.url_with_long_timeouts()).await.unwrap();
     let card = "card 4242424242424242 ".repeat(50_000);
     with_manager(locks, by_cents_and_currency(500, &card)).await.unwrap();
     let (_, lines) = record(&server).await;
@@ -293,7 +293,7 @@ async fn after_record(
     payload: &str,
     call: impl Future<Output = Outcome>,
 ) -> &'static str {
-    let locks = LockManager::connect(&server.url()).await.unwrap();
+    let locks = LockManager::connect(&server.url_with_long_timeouts()).await.unwrap();
     let () = server.command(&["FLUSHALL"]).await;
     locks.lock("k").once(DAY).run_once(async { Ok::<_, ()>(()) }).await.unwrap().unwrap();
     let (name, lines) = record(server).await;
@@ -341,7 +341,7 @@ async fn the_hashes_of_stored_records_still_match() {
 
     // The names of the standard library's types depend on the compiler, so only the value's hash is fixed.
     let () = server.command(&["FLUSHALL"]).await;
-    let locks = LockManager::connect(&server.url()).await.unwrap();
+    let locks = LockManager::connect(&server.url_with_long_timeouts()).await.unwrap();
     with_manager(locks, by_value(BTreeMap::from([("a", (Some(true), vec![1.5]))]))).await.unwrap();
     let exact = "2b7ba73828f5d0203dd523ee89e0e620f8ad3e190eaf0caabc7606bc19ed40fe";
     assert_eq!(record(server).await.1[1].split(' ').nth(2), Some(exact));
@@ -405,7 +405,7 @@ async fn cached_list() -> Outcome<Vec<u32>> {
 #[ignore = "needs Redis; ./test.sh runs the tests with servers"]
 async fn recompute_runs_once_for_all_callers_of_all_managers() {
     let server = RedisServer::start();
-    let connect = async || LockManager::connect(&server.url()).await.unwrap();
+    let connect = async || LockManager::connect(&server.url_with_long_timeouts()).await.unwrap();
     let managers = [connect().await, connect().await];
     RUNS.set(0);
     // An earlier deployment has stored a number instead of a list.

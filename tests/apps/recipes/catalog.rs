@@ -12,7 +12,7 @@ use super::instance::{EVENTUALLY, Instance};
 fn start(server: &RedisServer, edition: Option<&str>) -> Instance {
     let mut command = example("catalog");
     command.arg(server.directory().join("catalog")).args(edition);
-    command.env("DISTLOCK_URL", server.url()).env("PORT", "0");
+    command.env("DISTLOCK_URL", server.url_with_long_timeouts()).env("PORT", "0");
     Instance::start(&mut command, &server.directory().join(format!("{}.log", edition.unwrap_or("service"))))
 }
 
@@ -73,7 +73,7 @@ async fn the_job_gets_its_turn_among_overlapping_requests_and_no_response_is_tor
 async fn another_reader_delays_the_job_but_not_a_request() {
     let server = RedisServer::start();
     let service = Service::start(&server).await;
-    let locks = LockManager::connect(server.url()).await.unwrap();
+    let locks = LockManager::connect(server.url_with_long_timeouts()).await.unwrap();
     let reader = locks.lock("catalog").shared().acquire().await.unwrap();
     assert_eq!(service.read().await, catalog("spring"));
 

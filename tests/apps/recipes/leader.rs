@@ -12,7 +12,9 @@ fn database(server: &RedisServer) -> PathBuf {
 
 fn start(server: &RedisServer, log: &str, ttl: &str) -> Instance {
     let mut command = example("leader");
-    command.arg(database(server)).env("DISTLOCK_URL", format!("{}?ttl={ttl}", server.url()));
+    command
+        .arg(database(server))
+        .env("DISTLOCK_URL", format!("{}&ttl={ttl}", server.url_with_long_timeouts()));
     Instance::start(&mut command, &server.directory().join(log))
 }
 

@@ -13,21 +13,23 @@ const ENDLESS: &str = "3000";
 struct Service {
     server: RedisServer,
     schedule: String,
-    ttl: &'static str,
+    url: String,
 }
 
 impl Service {
     /// The latest run was due about 23 hours ago, so the next one is not due during the test.
-    fn new(ttl: &'static str) -> Self {
+    fn new(ttl: &str) -> Self {
         let now = Utc::now();
         let schedule = format!("{} {} * * *", now.minute(), (now.hour() + 1) % 24);
-        Self { server: RedisServer::start(), schedule, ttl }
+        let server = RedisServer::start();
+        let url = format!("{}&ttl={ttl}", server.url_with_long_timeouts());
+        Self { server, schedule, url }
     }
 
     fn start(&self, log: &str, seconds: &str) -> Instance {
         let mut command = example("nightly_job");
         command.args([&self.schedule, seconds]);
-        command.env("DISTLOCK_URL", format!("{}?ttl={}", self.server.url(), self.ttl));
+        command.env("DISTLOCK_URL", &self.url);
         Instance::start(&mut command, &self.server.directory().join(log))
     }
 
@@ -116,7 +118,9 @@ async fn a_run_that_is_due_during_an_outage_happens_afterwards() {
 
 #[tokio::test]
 async fn a_run_that_an_outage_interrupts_starts_again() {
-    let service = Service::new("3s");
+    let mut service = Service::new("3s");
+    // This test waits for requests to time out, so it keeps the default timeouts.
+    service.url = format!("{}?ttl=3s", service.server.url());
     let instance = service.start("only.log", ENDLESS);
     instance.wait_for("started the run").await;
     service.server.pause();

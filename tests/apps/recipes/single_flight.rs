@@ -15,7 +15,10 @@ fn server_with_price(price: &str) -> RedisServer {
 /// Starts a process that sets the price, or else one with three concurrent callers.
 fn start(server: &RedisServer, log: &str, price: Option<&str>) -> Instance {
     let mut command = example("single_flight");
-    command.arg(server.directory().join("price.txt")).args(price).env("DISTLOCK_URL", server.url());
+    command
+        .arg(server.directory().join("price.txt"))
+        .args(price)
+        .env("DISTLOCK_URL", server.url_with_long_timeouts());
     Instance::start(&mut command, &server.directory().join(log))
 }
 
@@ -51,7 +54,7 @@ async fn each_caller_computes_the_value_while_redis_is_down() {
     let (files, mut server) = (server_with_price("995"), RedisServer::start());
     server.stop();
     let mut command = example("single_flight");
-    command.arg(files.directory().join("price.txt")).env("DISTLOCK_URL", server.url());
+    command.arg(files.directory().join("price.txt")).env("DISTLOCK_URL", server.url_with_long_timeouts());
     let output = Instance::start(&mut command, &files.directory().join("reader.log")).finish().await;
     assert_eq!(counts(&output, "995"), (3, 3), "{output}");
     assert!(output.contains("lock server is unavailable"), "{output}");

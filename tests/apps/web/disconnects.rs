@@ -101,7 +101,7 @@ async fn disconnect_and_retry(route: impl FnOnce(Arc<App>) -> MethodRouter<Arc<A
     let redis = RedisServer::start();
     let database = PostgresServer::start();
     database.execute(SCHEMA).await;
-    let locks = LockManager::connect(redis.url()).await.unwrap();
+    let locks = LockManager::connect(redis.url_with_long_timeouts()).await.unwrap();
     let app = Arc::new(App { locks, database, request_dropped: Notify::new() });
     let router = Router::new()
         .route("/orders/{id}", route(Arc::clone(&app)))

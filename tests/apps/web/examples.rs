@@ -3,9 +3,13 @@
 use std::{
     io::{BufRead, BufReader, read_to_string},
     process::{Child, ChildStdout, Command, Stdio},
+    time::Duration,
 };
 
-use test_support::{RedisServer, example};
+use futures_util::future::select_all;
+use test_support::{RedisServer, eventually, example};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A running example, on a free port. It ends when the value is dropped.
 pub(crate) struct Api {
@@ -21,7 +25,7 @@ impl Api {
     }
 
     pub(crate) fn spawn(api: Command, server: &RedisServer) -> Self {
-        Self::spawn_with(api, &server.url(), 400)
+        Self::spawn_with(api, &server.url_with_long_timeouts(), 400)
     }
 
     /// Starts an example that connects to `url`, and whose handlers take `work_ms`.
@@ -53,22 +57,26 @@ impl Drop for Api {
     }
 }
 
-/// Starts an example on a free port and sends it three requests, two of them for one order.
+/// Sends two requests for one order to an instance that never finishes its work, and requests for another order
+/// to a second instance.
 async fn serves_one_request_of_an_order_at_a_time(name: &str) {
     let server = RedisServer::start();
-    let api = Api::start(name, &server);
-    let address = &api.address;
-    let client = reqwest::Client::new();
-    let fulfil = async |id: u64| {
-        let url = format!("{address}/orders/{id}/fulfil");
+    let url = server.url_with_long_timeouts();
+    let [stuck, quick] = [3_600_000, 0].map(|work_ms| Api::spawn_with(example(name), &url, work_ms));
+    let client = reqwest::Client::builder().timeout(TIMEOUT).build().unwrap();
+    let fulfil = async |api: &Api, id: u64| {
+        let url = format!("{}/orders/{id}/fulfil", api.address);
         client.post(url).send().await.unwrap().status().as_u16()
     };
-    let (one, two, other) = tokio::join!(fulfil(42), fulfil(42), fulfil(43));
-    let body = serde_json::json!({ "order_id": 42, "cents": 995 });
-    let refund = client.post(format!("{address}/refunds")).json(&body).send().await.unwrap();
+    let (first_response, _, _running) = select_all([(); 2].map(|()| Box::pin(fulfil(&stuck, 42)))).await;
+    assert_eq!(first_response, 409);
+    eventually(TIMEOUT, || server.has("lock:order:42")).await;
+    assert_eq!([fulfil(&quick, 42).await, fulfil(&quick, 43).await], [409, 200]);
+
+    let body = serde_json::json!({ "order_id": 43, "cents": 995 });
+    let refund = client.post(format!("{}/refunds", quick.address)).json(&body).send().await.unwrap();
     let refund: serde_json::Value = refund.json().await.unwrap();
-    assert_eq!([one.min(two), one.max(two), other], [200, 409, 200]);
-    assert_eq!(refund, serde_json::json!({ "order_id": 42, "status": "refunded" }));
+    assert_eq!(refund, serde_json::json!({ "order_id": 43, "status": "refunded" }));
 }
 
 #[tokio::test]

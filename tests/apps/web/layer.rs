@@ -25,7 +25,7 @@ use super::shop::{self, Shop};
 type Shared = State<Arc<Shop>>;
 
 /// How long a test waits for what must come at once.
-const SOON: Duration = Duration::from_secs(10);
+const SOON: Duration = Duration::from_secs(30);
 
 /// The key of `/{handler}/{id}`: that of the order. It is empty if the id is not a number.
 fn key(request: &Request) -> String {
@@ -88,7 +88,7 @@ async fn endless(calls: Arc<Calls>) {
 }
 
 /// Serves the shop with locked `POST` requests. Those of `/alone` and `/wait` wait for their turn, and those
-/// of `/lost` lose their lock after 50 ms.
+/// of `/lost` notice a lost lock within two seconds.
 async fn serve(server: &RedisServer) -> (Arc<Shop>, Arc<Calls>, String) {
     let shop = Arc::new(Shop::on(server).await);
     let calls = Arc::new(Calls::default());
@@ -97,7 +97,7 @@ async fn serve(server: &RedisServer) -> (Arc<Shop>, Arc<Calls>, String) {
         let lock = locks.lock(key(request));
         match request.uri().path().split('/').nth(1) {
             Some("wait") => lock.wait(Duration::from_secs(30)),
-            Some("lost") => lock.max_hold(Duration::from_millis(50)),
+            Some("lost") => lock.ttl(Duration::from_secs(6)),
             _ => lock,
         }
     };
@@ -173,7 +173,12 @@ async fn a_request_without_a_key_reaches_no_handler() {
 async fn a_lost_lock_stops_the_handler() {
     let server = RedisServer::start();
     let (_, calls, address) = serve(&server).await;
-    assert_eq!(status(&address, "/lost/7").await, StatusCode::INTERNAL_SERVER_ERROR);
+    let lose = async {
+        eventually(SOON, || async { calls.begun.load(Ordering::SeqCst) > 0 }).await;
+        server.command::<()>(&["DEL", "lock:order:7"]).await;
+    };
+    let (status, ()) = tokio::join!(status(&address, "/lost/7"), lose);
+    assert_eq!(status, StatusCode::INTERNAL_SERVER_ERROR);
     assert_eq!(calls.begun.load(Ordering::SeqCst), 1);
     assert_eq!(calls.ended.load(Ordering::SeqCst), 1);
 }

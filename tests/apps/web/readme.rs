@@ -58,7 +58,7 @@ fn the_program_is_the_example() {
 #[tokio::test]
 async fn two_requests_get_the_statuses_shown_with_and_without_a_server() {
     let server = RedisServer::start();
-    for url in [None, Some(server.url())] {
+    for url in [None, Some(server.url_with_long_timeouts())] {
         let program = Program::start(url).await;
         let mut statuses = join_all(block(1).lines().map(|line| program.curl(line))).await;
         // The rejection, which has the higher status, arrives first.
@@ -84,9 +84,9 @@ async fn commands_of_a_request(server: &RedisServer, program: &Program) -> Vec<S
 #[tokio::test]
 async fn after_contention_requests_read_the_holder_only_for_a_while() {
     let server = RedisServer::start();
-    let program = Program::start(Some(server.url())).await;
+    let program = Program::start(Some(server.url_with_long_timeouts())).await;
     let line = block(1).lines().next().unwrap();
-    let locks = distlock::LockManager::connect(server.url()).await.unwrap();
+    let locks = distlock::LockManager::connect(server.url_with_long_timeouts()).await.unwrap();
     let held = locks.lock("order:42").acquire().await.unwrap();
     assert_eq!(program.curl(line).await, "HTTP/1.1 409 Conflict");
     held.release().await.unwrap();
@@ -98,7 +98,7 @@ async fn after_contention_requests_read_the_holder_only_for_a_while() {
 #[tokio::test]
 async fn redis_receives_the_two_commands_shown() {
     let server = RedisServer::start();
-    let program = Program::start(Some(server.url())).await;
+    let program = Program::start(Some(server.url_with_long_timeouts())).await;
     let sent_at = Instant::now();
     let sent = commands_of_a_request(&server, &program).await;
     // As the README says, a longer hold gets another release script. A busy host can cause that.

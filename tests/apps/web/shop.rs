@@ -2,7 +2,7 @@
 
 use std::{
     sync::atomic::{AtomicBool, AtomicUsize, Ordering},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use distlock::LockManager;
@@ -27,7 +27,7 @@ impl Shop {
     pub(crate) async fn on(server: &RedisServer) -> Self {
         Self {
             locks: LockManager::builder()
-                .url(server.url())
+                .url(server.url_with_long_timeouts())
                 .ttl(Duration::from_secs(600))
                 .connect()
                 .await
@@ -144,11 +144,14 @@ pub(crate) async fn retry_after_is_what_is_left_of_the_lease(
     shop: &Shop,
     address: &str,
 ) {
-    let lock = shop.locks.lock("order:42").ttl(Duration::from_secs(3)).renew(false);
+    // Below the limit of five seconds, which any longer lease gets.
+    let (ttl_secs, started) = (4_u64, Instant::now());
+    let lock = shop.locks.lock("order:42").ttl(Duration::from_secs(ttl_secs)).renew(false);
     let _holder = lock.acquire().await.unwrap();
     let refused = &posts(address, "/hold/42", 1).await[0];
     let seconds: u64 = refused.headers()["retry-after"].to_str().unwrap().parse().unwrap();
-    assert!((2..=3).contains(&seconds), "{seconds}");
+    let at_least = ttl_secs.saturating_sub(started.elapsed().as_secs() + 1);
+    assert!((at_least..=ttl_secs).contains(&seconds), "{seconds}");
 }
 
 /// Checks `POST /told/{id}`, whose handler shows the key and up to a minute of `Retry-After`.
@@ -181,9 +184,9 @@ pub(crate) async fn a_client_that_disconnects_frees_the_lock(
 ) {
     let url = format!("http://{address}/hold/7");
     let request = tokio::spawn(async move { post(&Client::new(), url).await });
-    eventually(Duration::from_secs(10), || async { server.has("lock:order:7").await }).await;
+    eventually(Duration::from_secs(30), || async { server.has("lock:order:7").await }).await;
     request.abort();
-    eventually(Duration::from_secs(10), || async { !server.has("lock:order:7").await }).await;
+    eventually(Duration::from_secs(30), || async { !server.has("lock:order:7").await }).await;
 }
 
 /// Checks the answer while the store is down, to a request with the key in a JSON body: it tells nothing of

@@ -32,7 +32,7 @@ type Socket = WebSocketStream<MaybeTlsStream<TcpStream>>;
 
 /// Starts the example. A holder notices a broken lock at its next renewal, hence the short TTL.
 fn start(server: &RedisServer, pause_ms: u64) -> Api {
-    Api::spawn_with(example("streams"), &format!("{}?ttl=6s", server.url()), pause_ms)
+    Api::spawn_with(example("streams"), &format!("{}&ttl=6s", server.url_with_long_timeouts()), pause_ms)
 }
 
 async fn request_answer(api: &Api, count: u32, prompt: &str) -> reqwest::Response {
@@ -69,12 +69,12 @@ async fn open_document(api: &Api, id: u64) -> Socket {
 }
 
 async fn wait_for_holders(server: &RedisServer, key: &str, count: usize) {
-    let locks = LockManager::connect(server.url()).await.unwrap();
+    let locks = LockManager::connect(server.url_with_long_timeouts()).await.unwrap();
     eventually(EVENTUALLY, async || locks.inspect_all(key).await.unwrap().len() == count).await;
 }
 
 async fn break_lock(server: &RedisServer, key: &str) {
-    let locks = LockManager::connect(server.url()).await.unwrap();
+    let locks = LockManager::connect(server.url_with_long_timeouts()).await.unwrap();
     let holders = locks.inspect_all(key).await.unwrap();
     assert!(locks.break_lock(&holders[0]).await.unwrap());
 }
@@ -176,7 +176,7 @@ async fn a_lost_lock_disconnects_a_websocket_client_that_does_not_read() {
 async fn sigterm_ends_the_example_and_frees_its_locks_while_a_stream_and_a_websocket_are_open() {
     let server = RedisServer::start();
     // With the default TTL, a key cannot expire before the last assertion.
-    let mut api = Api::spawn_with(example("streams"), &server.url(), IDLE_MS);
+    let mut api = Api::spawn_with(example("streams"), &server.url_with_long_timeouts(), IDLE_MS);
     let mut response = open_stream(&api).await;
     let _socket = open_document(&api, 7).await;
     let pid = api.process.id().to_string();

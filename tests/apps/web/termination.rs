@@ -1,14 +1,6 @@
 //! A web service that is asked to end, as Kubernetes does it, finishes its requests and leaves no key.
 
-use std::{
-    future::ready,
-    process::Command,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::{Duration, Instant},
-};
+use std::{future::ready, process::Command, time::Duration};
 
 use futures_util::future::join_all;
 use test_support::{RedisServer, eventually, example, in_time};
@@ -21,62 +13,48 @@ use tokio::{
 
 use super::examples::Api;
 
-const CLIENTS: u64 = 16;
+const ORDERS: u64 = 8;
 
-/// A request that was sent: when, and the status of its response unless it was cut.
-struct Sent {
-    at: Instant,
-    status: Option<u16>,
-}
+/// Kubernetes kills a process this long after SIGTERM, by default.
+const GRACE_PERIOD: Duration = Duration::from_secs(30);
 
-/// Sends one request after the other, each over a connection of its own, until the service has ended.
-async fn send_requests(url: String, over: Arc<AtomicBool>) -> Vec<Sent> {
-    let client = reqwest::Client::builder().pool_max_idle_per_host(0).build().unwrap();
-    let mut requests = Vec::new();
-    while !over.load(Ordering::Relaxed) {
-        let at = Instant::now();
-        let response = client.post(&url).send().await;
-        let refused = response.as_ref().is_err_and(reqwest::Error::is_connect);
-        if !refused {
-            requests.push(Sent { at, status: response.ok().map(|response| response.status().as_u16()) });
+/// Sends one request after the other, until the service stops accepting connections.
+async fn send_requests(client: reqwest::Client, url: String) {
+    loop {
+        match client.post(&url).send().await {
+            Ok(response) => assert!(matches!(response.status().as_u16(), 200 | 409), "{response:?}"),
+            Err(error) if error.is_connect() => return,
+            // The kernel accepts connections that the service never sees if it then closes its listener.
+            Err(_) => {}
         }
         sleep(Duration::from_millis(1)).await;
     }
-    requests
 }
 
 async fn ends_without_cutting_a_request(name: &str) {
     let server = RedisServer::start();
-    let mut api = Api::start(name, &server);
-    let over = Arc::new(AtomicBool::new(false));
-    let mut clients = JoinSet::new();
-    for client in 0..CLIENTS {
-        // Two for each order, so that some are refused as busy.
-        let url = format!("{}/orders/{}/fulfil", api.address, client / 2);
-        clients.spawn(send_requests(url, Arc::clone(&over)));
+    let mut api = Api::spawn_with(example(name), &server.url_with_long_timeouts(), 2000);
+    let client = reqwest::Client::builder().pool_max_idle_per_host(0).build().unwrap();
+    let url = |order| format!("{}/orders/{order}/fulfil", api.address);
+    let in_flight: Vec<_> = (0..ORDERS).map(|order| tokio::spawn(client.post(url(order)).send())).collect();
+    // The key proves that the service has accepted the request. Duplicates then keep arriving during the shutdown.
+    let mut duplicates = JoinSet::new();
+    for (order, request) in (0..).zip(&in_flight) {
+        let key = format!("lock:order:{order}");
+        eventually(GRACE_PERIOD, async || request.is_finished() || server.has(&key).await).await;
+        duplicates.spawn(send_requests(client.clone(), url(order)));
     }
-    // Every order is being fulfilled.
-    eventually(Duration::from_secs(10), || async { server.keys().await.len() as u64 == CLIENTS / 2 }).await;
-    sleep(Duration::from_millis(200)).await;
-    let terminated = Instant::now();
+
     let pid = api.process.id().to_string();
     assert!(Command::new("kill").args(["-TERM", &pid]).status().unwrap().success());
-    let mut status = None;
-    eventually(Duration::from_secs(10), || {
-        status = api.process.try_wait().unwrap();
-        ready(status.is_some())
-    })
-    .await;
-    over.store(true, Ordering::Relaxed);
-    assert!(status.unwrap().success(), "{status:?}");
+    // Below the examples' shutdown timeout of 15 s, which only a stalled client should use up.
+    eventually(Duration::from_secs(14), || ready(api.process.try_wait().unwrap().is_some())).await;
+    assert!(api.process.wait().unwrap().success());
     assert_eq!(server.keys().await, [""; 0]);
-    let requests: Vec<Sent> = clients.join_all().await.into_iter().flatten().collect();
-    // The kernel accepts connections of which the service never hears when its socket is closed.
-    let accepted = requests.iter().filter(|sent| sent.at + Duration::from_millis(100) < terminated);
-    let statuses: Vec<_> = accepted.map(|sent| sent.status).collect();
-    assert!(statuses.iter().all(|status| matches!(status, Some(200 | 409))), "{statuses:?}");
-    let under_way = requests.iter().filter(|sent| sent.at < terminated && sent.status == Some(200)).count();
-    assert!(under_way >= 8, "{under_way}");
+    for request in in_flight {
+        assert_eq!(request.await.unwrap().unwrap().status(), 200);
+    }
+    in_time(GRACE_PERIOD, duplicates.join_all()).await;
 }
 
 #[tokio::test]
@@ -88,9 +66,6 @@ async fn axum_orders_ends_without_cutting_a_request() {
 async fn actix_orders_ends_without_cutting_a_request() {
     ends_without_cutting_a_request("actix_orders").await;
 }
-
-/// Kubernetes kills a process this long after SIGTERM, by default.
-const GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 async fn exits_while_a_client_stalls(name: &str, path: &str, mut api: Api) {
     let mut client = TcpStream::connect(api.address.trim_start_matches("http://")).await.unwrap();

@@ -31,11 +31,16 @@ struct Directory(PathBuf);
 impl Directory {
     fn new() -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
-        // With a space, as in many home directories.
-        let name = format!("distlock portable-{}-{}", process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
-        let path = std::env::temp_dir().join(name);
-        let _ = fs::remove_dir_all(&path);
-        Self(path)
+        loop {
+            // With a space, as in many home directories.
+            let name =
+                format!("distlock portable-{}-{}", process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
+            let path = std::env::temp_dir().join(name);
+            // An earlier process with the same id may have left it behind, possibly as another user.
+            if !path.exists() {
+                return Self(path);
+            }
+        }
     }
 
     fn path(&self) -> &Path {

@@ -76,8 +76,9 @@ impl Service {
         let partners = Arc::<Partners>::default();
         let routes = Router::new().route("/charges", post(charge)).route("/events", post(receive));
         let partners_url = serve(routes.with_state(Arc::clone(&partners))).await;
+        let builder = LockManager::builder().url(server.url()).connect_timeout(SOON).response_timeout(SOON);
         let app = App {
-            locks: LockManager::connect(&server.url()).await.unwrap(),
+            locks: builder.connect().await.unwrap(),
             pool: PgPool::connect(&server.url()).await.unwrap(),
             http: reqwest::Client::builder().no_proxy().timeout(SOON).build().unwrap(),
             provider_url: format!("{partners_url}/charges"),

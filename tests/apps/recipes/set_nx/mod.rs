@@ -85,7 +85,7 @@ impl OldLock {
 
 async fn start() -> (RedisServer, LockManager) {
     let server = RedisServer::start();
-    let locks = connect(&server.url()).await.unwrap();
+    let locks = connect(&server.url_with_long_timeouts()).await.unwrap();
     (server, locks)
 }
 
@@ -144,16 +144,16 @@ async fn old_code_that_parses_the_value_only_fails_while_a_new_instance_holds_th
 async fn fresh_redlock_nodes_without_a_restart_delay_exclude_an_old_lock_on_a_majority() {
     let nodes = [(); 3].map(|()| RedisServer::start());
     let hosts = nodes.each_ref().map(|node| format!("127.0.0.1:{}", node.port()));
-    let url = format!("redlock://{}", hosts.join(","));
+    let url = format!("redlock://{}?connect_timeout=20s&response_timeout=20s", hosts.join(","));
     let mut old = join_all(nodes.iter().map(|node| OldLock::new(node, Style::Token))).await;
 
     // An hour instead of the default minute, which a slow machine could outlast.
-    let delayed = connect(&format!("{url}?restart_delay=1h")).await.unwrap();
+    let delayed = connect(&format!("{url}&restart_delay=1h")).await.unwrap();
     let error = delayed.lock(KEY).acquire().await.unwrap_err();
     assert!(matches!(error, LockError::Store { .. }), "{error}");
     assert!(error.to_string().contains("restart_delay"), "{error}");
 
-    let locks = connect(&format!("{url}?restart_delay=0")).await.unwrap();
+    let locks = connect(&format!("{url}&restart_delay=0")).await.unwrap();
     for node in &mut old[..2] {
         assert!(node.try_acquire().await);
     }
@@ -187,7 +187,7 @@ async fn old_and_new_instances_take_turns_and_lose_no_update() {
         }
     });
     let without_wait = async {
-        let locks = connect(&server.url()).await.unwrap();
+        let locks = connect(&server.url_with_long_timeouts()).await.unwrap();
         for _ in 0..TURNS {
             while !ran(with_manager(locks.clone(), capture(SHOP, 1, add_one())).await) {
                 sleep(TICK).await;
@@ -195,7 +195,7 @@ async fn old_and_new_instances_take_turns_and_lose_no_update() {
         }
     };
     let with_wait = (0..2).map(async |_| {
-        let locks = connect(&server.url()).await.unwrap();
+        let locks = connect(&server.url_with_long_timeouts()).await.unwrap();
         for _ in 0..TURNS {
             locks.lock(payment_key(SHOP, 1)).wait_forever().run(add_one()).await.unwrap();
         }
@@ -215,7 +215,7 @@ async fn a_key_template_or_the_default_namespace_gives_two_holders() {
     assert!(OldLock::new(&server, Style::Token).await.try_acquire().await);
     assert_eq!(with_manager(locks, with_template(SHOP, 1)).await.unwrap(), "LOCK_shop%5F17_pay_1");
 
-    let with_prefix = LockManager::connect(server.url()).await.unwrap();
+    let with_prefix = LockManager::connect(server.url_with_long_timeouts()).await.unwrap();
     assert!(ran(with_manager(with_prefix, capture(SHOP, 1, async {})).await));
 }
 

@@ -60,11 +60,15 @@ mod leader_address {
     #[tokio::test]
     async fn every_instance_finds_the_current_leader() {
         let server = RedisServer::start();
-        let observer = LockManager::connect(server.url()).await.unwrap();
+        let observer = LockManager::connect(server.url_with_long_timeouts()).await.unwrap();
         for address in ["10.0.0.1:8080", "[2001:db8::2]:8080"] {
             eventually(EVENTUALLY, async || leader_address(&observer).await.unwrap().is_none()).await;
             let address = address.parse().unwrap();
-            let mut election = connect(&server.url(), address).await.unwrap().lock("scheduler").election();
+            let mut election = connect(&server.url_with_long_timeouts(), address)
+                .await
+                .unwrap()
+                .lock("scheduler")
+                .election();
             let _term = election.campaign().await.unwrap();
             assert_eq!(leader_address(&observer).await.unwrap(), Some(address));
         }
@@ -217,7 +221,8 @@ mod tenants {
     async fn more_tenants_than_connections_hold_the_same_key() {
         let server = PostgresServer::start();
         let limit: i32 = server.value("SELECT current_setting('max_connections')::int").await;
-        let store = Arc::new(PostgresStore::open(&server.url()).unwrap());
+        let url = format!("{}?connect_timeout=20&response_timeout=20s", server.url());
+        let store = Arc::new(PostgresStore::open(&url).unwrap());
         let mut guards = Vec::new();
         for number in 0..=limit {
             let tenant = format!("tenant-{number}");

@@ -64,7 +64,7 @@ async fn run_instance(name: &str) {
 fn start(server: &RedisServer, name: &str) -> Instance {
     let mut command = Command::new(env::current_exe().unwrap());
     command.args(["--exact", TEST, "--nocapture"]).env(INSTANCE, name);
-    command.env("DISTLOCK_URL", format!("{}?ttl=10m&response_timeout=20s&connect_timeout=20s", server.url()));
+    command.env("DISTLOCK_URL", format!("{}&ttl=10m", server.url_with_long_timeouts()));
     Instance::start(&mut command, &server.directory().join("all.log"))
 }
 

@@ -40,7 +40,7 @@ async fn response(mut connection: TcpStream) -> String {
 #[tokio::test]
 async fn a_replay_from_redis_has_the_same_bytes_on_the_wire() {
     let server = RedisServer::start();
-    let locks = LockManager::connect(server.url()).await.unwrap();
+    let locks = LockManager::connect(server.url_with_long_timeouts()).await.unwrap();
     let app = App::new(layer_on(&locks), async |_, _| {
         let trailers = HeaderMap::from_iter([("checksum".parse().unwrap(), 7.into())]);
         let body = Body::from_stream(stream::iter([Ok::<_, io::Error>(&b"\xff\0\n"[..])]));
@@ -90,7 +90,8 @@ async fn the_handler_finishes_after_its_client_has_disconnected() {
 async fn the_response_is_held_back_until_the_record_is_stored() {
     let server = RedisServer::start();
     let proxy = Arc::new(test_support::Proxy::to(server.port()).await);
-    let locks = LockManager::builder().url(proxy.url()).response_timeout(SOON).build().unwrap();
+    let locks =
+        LockManager::builder().url(proxy.url()).connect_timeout(SOON).response_timeout(SOON).build().unwrap();
     let network = Arc::clone(&proxy);
     let app = App::new(layer_on(&locks), move |_, _| {
         network.let_requests_flow(false);
@@ -108,7 +109,7 @@ async fn the_response_is_held_back_until_the_record_is_stored() {
 #[tokio::test]
 async fn a_record_costs_the_server_about_the_size_of_its_response() {
     let server = RedisServer::start();
-    let locks = LockManager::connect(server.url()).await.unwrap();
+    let locks = LockManager::connect(server.url_with_long_timeouts()).await.unwrap();
     let app = App::new(layer_on(&locks), async |_, request| {
         ([("content-type", "application/json")], request.into_body())
     });

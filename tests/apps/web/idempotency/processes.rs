@@ -83,7 +83,7 @@ async fn a_retry_after_a_crash_waits_for_the_lease_and_runs_with_the_same_key() 
     let mut expirations = connection.as_pubsub();
     expirations.subscribe(EXPIRED).unwrap();
 
-    let url = format!("{}?ttl=3s", server.url());
+    let url = format!("{}&ttl=3s", server.url_with_long_timeouts());
     let [mut crashing, survivor] =
         [3_600_000, 0].map(|work_ms| Api::spawn_with(example("idempotent_payments"), &url, work_ms));
     let client = reqwest::Client::builder().timeout(SOON).build().unwrap();

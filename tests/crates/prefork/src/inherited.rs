@@ -12,6 +12,8 @@ use distlock::LockManager;
 use crate::{has_succeeded, runtime};
 
 const LEASES: usize = 2000;
+/// A renewal costs far more on the file store, where more leases would starve the remaining acquires.
+const LEASES_ON_FILES: usize = 400;
 const CHILDREN: usize = 300;
 
 /// A child that takes longer hangs, and is killed.
@@ -19,13 +21,16 @@ const CHILD_TIMEOUT_SECS: u32 = 20;
 
 /// Whether each child exits that drops, or shuts down, what it has inherited.
 pub(crate) fn children_exit(url: &str, shuts_down: bool) -> bool {
+    let leases = if url.starts_with("file:") { LEASES_ON_FILES } else { LEASES };
     let mine = runtime();
     let (locks, guards, calls) = mine.block_on(async {
         let locks = LockManager::builder().url(url).ttl(Duration::from_millis(1500));
         let locks = locks.connect().await.expect("a server");
-        let mut guards = vec![locks.lock_all(["a", "b"]).acquire().await.expect("free keys")];
-        for number in 0..LEASES {
-            guards.push(locks.lock(number.to_string()).acquire().await.expect("a free key"));
+        // Without `wait`, a grant that takes longer than the short TTL would be an error.
+        let wait = Duration::from_secs(60);
+        let mut guards = vec![locks.lock_all(["a", "b"]).wait(wait).acquire().await.expect("free keys")];
+        for number in 0..leases {
+            guards.push(locks.lock(number.to_string()).wait(wait).acquire().await.expect("a free key"));
         }
         let mut calls: [Pin<Box<dyn Future<Output = _>>>; 3] = [
             Box::pin(locks.lock("running").run(pending::<()>())),

@@ -36,7 +36,7 @@ fn main() {
             // SAFETY: this process has one thread, so that the child finds no lock taken by a thread that it
             // lacks.
             match unsafe { libc::fork() } {
-                0 => std::process::exit(i32::from(!is_granted(&url))),
+                0 => run_worker(&url),
                 child => child,
             }
         })
@@ -113,16 +113,16 @@ fn presence_outlasts_a_child(url: &str) -> bool {
     }
 }
 
-/// Whether this worker is granted the key, which it then holds until all workers have tried.
-fn is_granted(url: &str) -> bool {
+/// Exits successfully if this worker is granted the key. It never releases the key, so a late worker finds it held.
+fn run_worker(url: &str) -> ! {
     runtime().block_on(async {
         let locks = LockManager::connect(url).await.expect("a server");
         // Without renewal, the lease also outlasts this worker on the file store.
         let guard = locks.lock("k").renew(false).try_acquire().await.expect("an answer");
         let holder = locks.inspect("k").await.expect("an answer").expect("a worker holds the key");
         let own_label = format!(":{}", std::process::id());
-        tokio::time::sleep(Duration::from_millis(500)).await;
-        guard.is_some() && holder.label.is_some_and(|label| label.ends_with(&own_label))
+        let is_granted = guard.is_some() && holder.label.is_some_and(|label| label.ends_with(&own_label));
+        std::process::exit(i32::from(!is_granted))
     })
 }
 

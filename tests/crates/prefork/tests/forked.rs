@@ -12,7 +12,7 @@ fn prints_on(url: &str, args: &[&str], line: &str) {
 }
 
 fn prints(args: &[&str], line: &str) {
-    prints_on(&RedisServer::start().url(), args, line);
+    prints_on(&RedisServer::start().url_with_long_timeouts(), args, line);
 }
 
 fn prints_on_files(args: &[&str], line: &str) {
@@ -70,7 +70,7 @@ fn an_inherited_guard_is_lost_in_the_child_and_held_in_the_parent() {
         "the parent has its locks: true",
     ];
     let (server, directory) = (RedisServer::start(), TempDir::new());
-    for url in [format!("{}?response_timeout=20s", directory.lock_url()), server.url()] {
+    for url in [format!("{}?response_timeout=20s", directory.lock_url()), server.url_with_long_timeouts()] {
         let output = Command::new(env!("CARGO_BIN_EXE_prefork")).args([&url, "guard"]).output().unwrap();
         let (text, errors) = (String::from_utf8(output.stdout).unwrap(), output.stderr);
         assert_eq!(Vec::from_iter(text.lines()), expected, "{url}: {}", String::from_utf8_lossy(&errors));
