@@ -151,7 +151,7 @@ impl Tls {
                 )
             })?;
             ensure_crypto_provider();
-            #[allow(deprecated, reason = "the oldest supported rustls has no replacement")]
+            #[allow(deprecated, reason = "this checks the key with the provider that redis-rs uses")]
             let client = ClientConfig::builder().with_root_certificates(RootCertStore::empty());
             client.with_client_auth_cert(chain, private).map_err(|error| {
                 let origin = &key.origin;
@@ -184,7 +184,7 @@ fn certificates(pem: &Pem, what: &str) -> Result<Vec<CertificateDer<'static>>, S
 pub(super) fn ensure_crypto_provider() {
     if rustls::crypto::CryptoProvider::get_default().is_none() {
         // This fails only if another thread has just installed a provider, which is fine.
-        #[allow(deprecated, reason = "the oldest supported rustls has no replacement")]
+        #[allow(deprecated, reason = "ring lacks post-quantum algorithms, but is easier to build")]
         let _ = rustls::crypto::ring::default_provider().install_default();
     }
 }

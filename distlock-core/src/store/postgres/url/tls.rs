@@ -152,7 +152,7 @@ fn mode(keywords: &Keywords, files: &Files) -> Result<Mode, String> {
 }
 
 fn client_config(keywords: &Keywords, mode: Mode, files: &Files) -> Result<ClientConfig, String> {
-    #[allow(deprecated, reason = "the oldest supported rustls has no replacement")]
+    #[allow(deprecated, reason = "ring lacks post-quantum algorithms, but is easier to build")]
     let provider = Arc::new(ring::default_provider());
     let roots = files.roots.as_deref().filter(|_| mode >= Mode::VerifyCa);
     let roots = roots.map(|file| read_certificates(files.roots_keyword, file)).transpose()?;
