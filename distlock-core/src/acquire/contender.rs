@@ -14,8 +14,8 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use super::{AttemptError, AttemptResult, Call, Request, ScopedOwner};
 use crate::{
     engine::{
+        admission::Position,
         lease::{Event, Lease, Owner, Stage},
-        turns::Position,
         wait_queue::{LeaseTerms, QueueState, SeenHolder, WaitQueue, WaitState},
     },
     store::{Enqueue, Hint, NextWaiter},
@@ -30,10 +30,10 @@ impl Call<'_> {
     pub(super) async fn wait_until(&self, deadline: Option<Instant>) -> AttemptResult {
         let _waiting = GaugeGuard::new(Gauge::WaitingCalls, self.key.template());
         if let Some(queue) = self.keeper.wait_queues.join(self.key) {
-            let position = queue.turns.join(self.reached_key.at);
+            let position = queue.admission.join(self.reached_key.at);
             let mut entry = QueueEntry { call: self, queue: queue.into(), position: Some(position) };
             loop {
-                let has_turn = before(deadline, entry.queue().turns.wait(position)).await.is_some();
+                let has_turn = before(deadline, entry.queue().admission.wait(position)).await.is_some();
                 if !has_turn || deadline.is_some_and(|deadline| Instant::now() >= deadline) {
                     entry.leave_turns();
                     return entry.give_up().await;
@@ -43,7 +43,7 @@ impl Call<'_> {
                 let contending = Box::pin(Contender::resume(&entry).contend(None, deadline));
                 match contending.await {
                     Some(result) => return result,
-                    None => entry.queue().turns.step_back(position, self.reached_key.at),
+                    None => entry.queue().admission.step_back(position, self.reached_key.at),
                 }
             }
         }
@@ -93,7 +93,7 @@ impl QueueEntry<'_> {
 
     fn leave_turns(&mut self) {
         if let Some(position) = self.position.take() {
-            self.queue().turns.leave(position);
+            self.queue().admission.leave(position);
         }
     }
 
@@ -221,7 +221,7 @@ impl<'a> Contender<'a> {
                 _ => failing = None,
             }
             if let Some(due_at) = self.due_at() {
-                if entry.position.is_some_and(|position| entry.queue().turns.must_step_back(position)) {
+                if entry.position.is_some_and(|position| entry.queue().admission.must_step_back(position)) {
                     return None;
                 }
                 match before(deadline, self.sleep(due_at)).await {
@@ -379,7 +379,7 @@ impl Drop for Contender<'_> {
         }
         // Only the last contender passes its turn on. State saved by any other contender would never be
         // resumed.
-        let has_successor = entry.queue().turns.contenders() == 1;
+        let has_successor = entry.queue().admission.contenders() == 1;
         let mut queue_state = entry.queue_state();
         if let Some(pending) = &state.owner.pending {
             queue_state.schedule_retry(pending.sent.at);

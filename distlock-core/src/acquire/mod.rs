@@ -186,7 +186,8 @@ impl Call<'_> {
     /// Acquires a permit for a call without `wait`, but only one that no waiter of this runtime needs.
     async fn acquire_behind(&self, queue: &WaitQueue) -> Result<LockGuard, AttemptError> {
         // The store counts the permits of requests in flight, because those were sent before this one.
-        let (mut promised, had_refused_contender) = (queue.turns.waiting(), queue.has_refused_contender());
+        let (mut promised, had_refused_contender) =
+            (queue.admission.waiting(), queue.has_refused_contender());
         let key = self.key.clone().counting_free_permits(promised > 0 || had_refused_contender);
         let lease = Call { key: &key, ..*self }.acquire_now(Request::Plain).await?;
         let (free_permits, guard) = (lease.free_permits, self.guard_for(lease)?);

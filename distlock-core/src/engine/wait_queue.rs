@@ -6,7 +6,7 @@
 //!
 //! # How it works
 //! - The contender has the *turn*, and passes it on when it leaves. Readers, and a semaphore with free
-//!   permits, briefly have several contenders: see [`Turns`].
+//!   permits, briefly have several contenders: see [`Admission`].
 //! - Most keys are uncontended, so the first call only inserts its key into the map. The queue is allocated
 //!   on first use, with that call as its only waiter and contender.
 //! - [`QueueState`] holds everything that a contender needs from its predecessor and from the local holder.
@@ -34,8 +34,8 @@ use tokio::{
 
 use crate::{
     engine::{
+        admission::Admission,
         lease::{Lease, Owner},
-        turns::Turns,
     },
     store::{Done, HandOver, NextWaiter},
     types::{
@@ -90,7 +90,7 @@ fn queue_key(key: &Key) -> QueueKey {
 pub(crate) struct WaitQueue {
     /// The number of waiters. Changed only under the map's lock.
     waiters: AtomicUsize,
-    pub(crate) turns: Turns,
+    pub(crate) admission: Admission,
     /// Notified when this runtime has released the key.
     pub(crate) released: Notify,
     /// Notified after a local hand-over, or when the contender must send a request even though it is queued
@@ -111,7 +111,7 @@ impl Default for WaitQueue {
     fn default() -> Self {
         Self {
             waiters: AtomicUsize::new(1),
-            turns: Turns::default(),
+            admission: Admission::default(),
             released: Notify::new(),
             wake: Notify::new(),
             activity: Notify::new(),
@@ -268,7 +268,7 @@ impl WaitQueue {
     /// Whether a contender's attempt has failed, so that it is now waiting for a hand-over or for its next
     /// poll.
     pub(crate) fn has_refused_contender(&self) -> bool {
-        self.turns.contenders() > 0 && self.state.lock().retry.is_some()
+        self.admission.contenders() > 0 && self.state.lock().retry.is_some()
     }
 
     /// Whether the store queues waiters for this key, or a contender has to find that out, and the waiter behind the
@@ -325,7 +325,7 @@ impl WaitQueue {
     }
 
     /// Records that the contender was granted the key, so that the waiters behind it wait for its release.
-    /// For a reader, `cutoff` is passed to [`Turns::admit_readers`].
+    /// For a reader, `cutoff` is passed to [`Admission::admit_readers`].
     pub(crate) fn on_granted(&self, lease: &Lease, cutoff: Option<Instant>) {
         let is_alone = self.waiters() == 1;
         if is_alone {
@@ -344,9 +344,9 @@ impl WaitQueue {
         }
         drop(state);
         if lease.key.is_shared() {
-            self.turns.admit_readers(cutoff);
+            self.admission.admit_readers(cutoff);
         } else if let Some(free_permits) = lease.free_permits {
-            self.turns.admit_for(MAX_ADMITTED_FOR_PERMITS.min(free_permits.into()));
+            self.admission.admit_for(MAX_ADMITTED_FOR_PERMITS.min(free_permits.into()));
         }
     }
 }

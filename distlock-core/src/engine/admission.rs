@@ -4,7 +4,7 @@
 //! semaphore reports free permits, that many waiters get a turn and acquire concurrently. A contender that
 //! finds the semaphore full steps back to its old position unless it is the oldest waiter, so a full
 //! semaphore has one contender however many calls wait. tokio's `Semaphore` and `Notify` would put such a
-//! waiter at the back. Readers take turns in the same way: see [`Turns::admit_readers`].
+//! waiter at the back. Readers take turns in the same way: see [`Admission::admit_readers`].
 
 use std::{
     collections::BTreeMap,
@@ -28,7 +28,8 @@ impl Position {
     pub(crate) const FIRST: Self = Self(0);
 }
 
-pub(crate) struct Turns(Mutex<State>);
+/// Admits the waiters of one queue as contenders, oldest first.
+pub(crate) struct Admission(Mutex<State>);
 
 struct State {
     contenders: usize,
@@ -44,7 +45,7 @@ struct Waiting {
     waker: Option<Waker>,
 }
 
-impl Default for Turns {
+impl Default for Admission {
     fn default() -> Self {
         Self(Mutex::new(State {
             contenders: 1,
@@ -55,7 +56,7 @@ impl Default for Turns {
     }
 }
 
-impl Turns {
+impl Admission {
     /// Adds a waiter that arrived at `since` at the back. The caller must [`leave`](Self::leave) later.
     pub(crate) fn join(&self, since: Instant) -> Position {
         let mut state = self.0.lock();
