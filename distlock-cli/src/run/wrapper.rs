@@ -1,7 +1,7 @@
 //! The wrapper: the process that the caller has started, and which represents the run in the caller's job.
 //!
-//! Job control stops and resumes it like any other program. It spawns the holder, relays signals to it, and ends as the
-//! holder does. If the holder dies, the wrapper kills the command and its descendants.
+//! Job control stops and resumes it like any other program. It spawns the supervisor, relays signals to it, and ends as the
+//! supervisor does. If the supervisor dies, the wrapper kills the command and its descendants.
 
 use std::{
     env, io,
@@ -18,23 +18,28 @@ use rustix::process::{Pid, Signal, WaitOptions, kill_process, wait, waitpid};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    EXIT_TIMEOUT, arguments,
-    descendants::{Descendants, Subreaper},
-    helper,
-    lease::POLL_INTERVAL,
-    link::{Link, Message, Started},
-    signals::{self, Exit, Handlers},
+    EXIT_TIMEOUT,
+    common::{
+        arguments,
+        descendants::{Descendants, Subreaper},
+        helper,
+        link::{Link, Message, Started},
+        signals::{self, Exit, Handlers},
+    },
 };
 use crate::{
     closed_streams,
     failure::{Failure, print_stderr},
 };
 
-/// Runs the holder with this process's arguments, and returns its exit status. If SIGINT has ended the run, it ends this
+/// The longest pause between two rounds of SIGKILL.
+const MAX_KILL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Runs the supervisor with this process's arguments, and returns its exit status. If SIGINT has ended the run, it ends this
 /// process.
 pub(crate) async fn run() -> Result<u8, Failure> {
     let mut subreaper = Subreaper::start();
-    let (status, link) = run_holder(subreaper.as_mut())
+    let (status, link) = run_supervisor(subreaper.as_mut())
         .await
         .map_err(|error| Failure::io(format!("failed to start the command: {error}")))?;
     let Some(Message::Started(started)) = link.last() else {
@@ -47,23 +52,23 @@ pub(crate) async fn run() -> Result<u8, Failure> {
     Err(Failure::io(format!("the process that held the lock has died ({status}); the command was killed")))
 }
 
-/// Spawns the holder, and relays signals until it has exited.
-async fn run_holder(mut subreaper: Option<&mut Subreaper>) -> io::Result<(ExitStatus, Link)> {
+/// Spawns the supervisor, and relays signals until it has exited.
+async fn run_supervisor(mut subreaper: Option<&mut Subreaper>) -> io::Result<(ExitStatus, Link)> {
     let mut handlers = Handlers::install(signals::has_terminal())?;
     let (mut child_exits, mut resumes) = (signals::stream(Signal::CHILD)?, signals::stream(Signal::CONT)?);
-    let (holder, link) = spawn_holder()?;
-    // The caller may have blocked this signal. The holder has already inherited that mask, for the command.
+    let (supervisor, link) = spawn_supervisor()?;
+    // The caller may have blocked this signal. The supervisor has already inherited that mask, for the command.
     SigSet::from(SIGCHLD).thread_unblock()?;
     loop {
         tokio::select! {
             received = handlers.next() => link.send(Message::Signal(received)),
-            // SIGSTOP for the job can stop the holder just as it leaves the job, where `fg` does not reach it.
+            // SIGSTOP for the job can stop the supervisor just as it leaves the job, where `fg` does not reach it.
             _ = resumes.recv() => {
-                let _ = kill_process(holder, Signal::CONT);
+                let _ = kill_process(supervisor, Signal::CONT);
             }
             // As PID 1, this process is the parent of other orphans too.
             _ = child_exits.recv() => while let Ok(Some((child, status))) = wait(WaitOptions::NOHANG) {
-                if child == holder {
+                if child == supervisor {
                     return Ok((ExitStatus::from_raw(status.as_raw()), link));
                 }
                 if let Some(subreaper) = &mut subreaper {
@@ -74,17 +79,17 @@ async fn run_holder(mut subreaper: Option<&mut Subreaper>) -> io::Result<(ExitSt
     }
 }
 
-fn spawn_holder() -> io::Result<(Pid, Link)> {
-    let (socket, holder_end) = UnixStream::pair()?;
-    let holder_end = helper::inheritable(holder_end)?;
-    let mut command = helper::command(helper::HOLDER)?;
-    command.arg(holder_end.as_raw_fd().to_string());
+fn spawn_supervisor() -> io::Result<(Pid, Link)> {
+    let (socket, supervisor_end) = UnixStream::pair()?;
+    let supervisor_end = helper::inheritable(supervisor_end)?;
+    let mut command = helper::command(helper::SUPERVISOR)?;
+    command.arg(supervisor_end.as_raw_fd().to_string());
     closed_streams::close_on_exec();
-    let holder = Pid::from_child(&command.spawn()?);
-    drop(holder_end);
-    // This only fails if the holder has died, which its exit status reports.
+    let supervisor = Pid::from_child(&command.spawn()?);
+    drop(supervisor_end);
+    // This only fails if the supervisor has died, which its exit status reports.
     let _ = arguments::send(&socket, env::args_os());
-    Ok((holder, Link::new(socket.into())?))
+    Ok((supervisor, Link::new(socket.into())?))
 }
 
 /// Kills the command and its descendants, and waits until they are gone.
@@ -99,7 +104,7 @@ async fn kill_descendants(started: Started, subreaper: Option<Subreaper>) {
     while !descendants.is_empty() {
         descendants.kill();
         sleep(pause).await;
-        pause = POLL_INTERVAL.min(pause + pause / 8);
+        pause = MAX_KILL_INTERVAL.min(pause + pause / 8);
         while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {}
         if warn_at.take_if(|at| *at <= Instant::now()).is_some() {
             print_stderr(&format!(

@@ -12,7 +12,7 @@ use nix::libc;
 use rustix::process::Signal;
 
 /// Returns `true` if the signal is ignored, for example under `nohup`.
-pub(super) fn is_ignored(signal: Signal) -> bool {
+pub(crate) fn is_ignored(signal: Signal) -> bool {
     // SAFETY: all zeroes are a valid `sigaction`. Without a new action, the call only writes to `current`.
     unsafe {
         let mut current: libc::sigaction = mem::zeroed();
@@ -23,7 +23,7 @@ pub(super) fn is_ignored(signal: Signal) -> bool {
 
 /// Takes ownership of the descriptor whose number is in an argument, and keeps child processes from inheriting it.
 /// Returns `None` if this process has inherited no such descriptor.
-pub(super) fn descriptor(argument: &OsStr) -> Option<OwnedFd> {
+pub(crate) fn descriptor(argument: &OsStr) -> Option<OwnedFd> {
     let number: RawFd = argument.to_str()?.parse().ok().filter(|number| *number > libc::STDERR_FILENO)?;
     // SAFETY: the descriptor is open, because its flags can be read. It has no other owner, because every descriptor
     // that this process has opened or adopted is close-on-exec.

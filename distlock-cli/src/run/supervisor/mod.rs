@@ -1,6 +1,11 @@
-//! The holder: the process that acquires the lock, runs the command, and releases the lock.
+//! The supervisor: the process that acquires the lock, runs the command, and releases the lock.
 //!
 //! It waits for the lock inside the caller's job, so Ctrl-Z suspends a waiter. It leaves the job when the command starts.
+//!
+//! - [`mod@acquire`] and [`mod@release`] talk to the store, and [`waiting`] and [`warnings`] print messages meanwhile.
+//! - [`monitor`] watches the [`command`], and terminates it at the times that [`lease`] calculates.
+//! - [`events`] merges the signals that the three processes receive.
+//! - [`sync`] writes the command's output to disk before a completion record is stored.
 
 use std::{ffi::OsString, os::unix::net::UnixStream, time::Duration};
 
@@ -8,17 +13,16 @@ use distlock_core::{LockGuard, LockManager, LostReason};
 use rustix::process::{Pid, Signal, getppid};
 use tokio::time::{Instant, timeout};
 
-use super::{
-    EXIT_TIMEOUT,
+use self::{
     acquire::{Acquired, acquire, not_acquired},
-    arguments,
     command::RunningCommand,
     events::{Event, Events},
-    helper, inherited,
+    monitor::{Ending, Stop, supervise},
     release::{record_completion, release, release_without_record},
-    signals::Exit,
-    supervisor::{Ending, Stop, supervise},
-    sync, waiting, warnings,
+};
+use super::{
+    EXIT_TIMEOUT,
+    common::{arguments, helper, inherited, signals::Exit},
 };
 use crate::{
     args::{Cli, Command, RunOptions},
@@ -27,18 +31,28 @@ use crate::{
     server::{Servers, warn_about_namespace},
 };
 
-/// The holder's `main`. Its argument is the descriptor of the link to the wrapper. If SIGINT has ended the run, it ends
+mod acquire;
+mod command;
+mod events;
+mod lease;
+mod monitor;
+mod release;
+mod sync;
+mod waiting;
+mod warnings;
+
+/// The supervisor's `main`. Its argument is the descriptor of the link to the wrapper. If SIGINT has ended the run, it ends
 /// this process.
 pub(super) fn main(mut args: impl Iterator<Item = OsString>) -> Result<u8, Failure> {
     let link = args.next().and_then(|number| inherited::descriptor(&number));
-    let link = UnixStream::from(link.ok_or_else(|| helper::misused(helper::HOLDER))?);
+    let link = UnixStream::from(link.ok_or_else(|| helper::misused(helper::SUPERVISOR))?);
     let command_line = arguments::receive(&link).map_err(|error| {
         Failure::io(format!("`distlock run` ended before the command could start: {error}"))
     })?;
     let (Some(wrapper), Ok(Cli { servers, command: Command::Run(options) })) =
         (getppid(), Cli::read(command_line.into_iter()))
     else {
-        return Err(helper::misused(helper::HOLDER));
+        return Err(helper::misused(helper::SUPERVISOR));
     };
     // The label shows the process ID that the caller knows.
     let servers = Servers::from_options(&servers)?.with_process_id(wrapper.as_raw_pid());
@@ -124,7 +138,7 @@ async fn hold(
     exit
 }
 
-/// Returns the command's exit status, or a failure if the holder had to terminate the command.
+/// Returns the command's exit status, or a failure if the supervisor had to terminate the command.
 async fn exit_of(ending: &Ending, guard: &LockGuard, options: &RunOptions) -> Result<Exit, Failure> {
     let Ending { exit, stop, survivor } = ending;
     let cause = match stop {

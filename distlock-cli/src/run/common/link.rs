@@ -1,4 +1,4 @@
-//! A socket between the holder and the wrapper or the witness. Each message is one line of text.
+//! A socket between the supervisor and the wrapper or the witness. Each message is one line of text.
 
 use std::{
     io::{self, Read, Write},
@@ -14,28 +14,28 @@ use tokio::{
 use super::{helper::parse_id, signals::Received};
 
 #[derive(Clone, Copy)]
-pub(super) enum Message {
-    /// To the holder: the sender has received a signal.
+pub(crate) enum Message {
+    /// To the supervisor: the sender has received a signal.
     Signal(Received),
     /// To the witness, which reports the signals that it has received so far, and then sends this message back.
     Flush,
-    /// To the wrapper: the user's program is about to run, and must be killed if the holder dies.
+    /// To the wrapper: the user's program is about to run, and must be killed if the supervisor dies.
     Started(Started),
     /// To the wrapper: any processes that are left may keep running.
     Finished,
 }
 
-/// The processes that the holder has spawned.
+/// The processes that the supervisor has spawned.
 #[derive(Clone, Copy)]
-pub(super) struct Started {
-    pub(super) command: Pid,
-    pub(super) witness: Pid,
-    pub(super) has_terminal: bool,
+pub(crate) struct Started {
+    pub(crate) command: Pid,
+    pub(crate) witness: Pid,
+    pub(crate) has_terminal: bool,
 }
 
 impl Started {
     /// Returns the command's process group, unless that is the caller's.
-    pub(super) fn separate_group(self) -> Option<Pid> {
+    pub(crate) fn separate_group(self) -> Option<Pid> {
         (!self.has_terminal).then_some(self.witness)
     }
 }
@@ -74,19 +74,19 @@ impl Message {
 }
 
 /// One end of a link.
-pub(super) struct Link {
+pub(crate) struct Link {
     socket: net::UnixStream,
     lines: Lines<BufReader<UnixStream>>,
 }
 
 impl Link {
     /// Creates a link, and returns the end for the other process too.
-    pub(super) fn pair() -> io::Result<(Self, OwnedFd)> {
+    pub(crate) fn pair() -> io::Result<(Self, OwnedFd)> {
         let (own, other) = net::UnixStream::pair()?;
         Ok((Self::new(own.into())?, other.into()))
     }
 
-    pub(super) fn new(socket: OwnedFd) -> io::Result<Self> {
+    pub(crate) fn new(socket: OwnedFd) -> io::Result<Self> {
         let socket = net::UnixStream::from(socket);
         socket.set_nonblocking(true)?;
         let lines = BufReader::new(UnixStream::from_std(socket.try_clone()?)?).lines();
@@ -94,22 +94,22 @@ impl Link {
     }
 
     /// Returns a copy of this end, for another process.
-    pub(super) fn share(&self) -> io::Result<OwnedFd> {
+    pub(crate) fn share(&self) -> io::Result<OwnedFd> {
         self.socket.try_clone().map(OwnedFd::from)
     }
 
     /// Sends a message without blocking. Errors are ignored, because the other process's death is detected elsewhere.
-    pub(super) fn send(&self, message: Message) {
+    pub(crate) fn send(&self, message: Message) {
         let _ = (&self.socket).write_all(message.to_line().as_bytes());
     }
 
     /// Waits for a message. Returns `None` once the other end is closed. This is cancel safe.
-    pub(super) async fn next(&mut self) -> Option<Message> {
+    pub(crate) async fn next(&mut self) -> Option<Message> {
         Message::parse(&self.lines.next_line().await.ok()??)
     }
 
     /// Returns the last message that has arrived, without waiting. Do not combine this with [`next`](Self::next).
-    pub(super) fn last(&self) -> Option<Message> {
+    pub(crate) fn last(&self) -> Option<Message> {
         let mut bytes = Vec::new();
         // This fails with `WouldBlock` after it has read everything.
         let _ = (&self.socket).read_to_end(&mut bytes);

@@ -1,4 +1,4 @@
-//! Merges the signals that the wrapper, the witness and the holder receive, so that each is forwarded once.
+//! Merges the signals that the wrapper, the witness and the supervisor receive, so that each is forwarded once.
 //!
 //! A signal for the whole job, such as Ctrl-C, is reported by both the wrapper and the witness, in either order. So a
 //! report from the wrapper waits until the witness has been flushed, and is dropped if the witness had the same signal.
@@ -8,7 +8,7 @@ use std::{collections::VecDeque, future::pending, io, os::fd::OwnedFd, time::Dur
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::{signal::unix::Signal as Stream, task::yield_now, time::Instant};
 
-use super::{
+use crate::run::common::{
     descendants,
     link::{Link, Message},
     signals::{self, Handlers, Received},
@@ -18,7 +18,7 @@ use super::{
 /// hide a later signal for the wrapper.
 const PAIRING_WINDOW: Duration = Duration::from_secs(2);
 
-/// Something that the holder has to react to.
+/// Something that the supervisor has to react to.
 #[derive(Clone, Copy)]
 pub(super) enum Event {
     /// A signal to forward to the command.
@@ -31,10 +31,10 @@ pub(super) enum Event {
     WrapperDied,
 }
 
-/// The holder's sources of events.
+/// The supervisor's sources of events.
 pub(super) struct Events {
     handlers: Handlers,
-    /// `None` if the holder adopts no orphans. Each run of `ps` would otherwise cause an event, and so another run.
+    /// `None` if the supervisor adopts no orphans. Each run of `ps` would otherwise cause an event, and so another run.
     child_exits: Option<Stream>,
     wrapper: Link,
     is_wrapper_alive: bool,
@@ -92,7 +92,7 @@ impl Events {
                 received = self.handlers.next() => Some(Event::Signal(received)),
                 message = self.wrapper.next(), if self.is_wrapper_alive => self.on_wrapper_message(message),
                 message = from_witness => self.on_witness_message(message),
-                // Tokio only delivers the holder's own signals between two polls of this task.
+                // Tokio only delivers the supervisor's own signals between two polls of this task.
                 () = yield_now(), if has_nobody_to_flush => self.take_deferred(),
                 // This comes last, because exiting orphans could keep it ready.
                 Some(()) = child_exit => Some(Event::ChildExited),

@@ -22,7 +22,7 @@ use rustix::{
 use super::{link::Started, ps};
 
 /// The command and its descendants.
-pub(super) enum Descendants {
+pub(crate) enum Descendants {
     /// Everything below this process.
     Subreaper(Subreaper),
     /// The members of two process groups, which can be signalled but not listed. A group is forgotten once it is empty,
@@ -39,7 +39,7 @@ pub(super) enum Descendants {
 
 impl Descendants {
     /// Selects the best way to find the descendants of a command.
-    pub(super) fn of(started: Started, subreaper: Option<Subreaper>) -> Self {
+    pub(crate) fn of(started: Started, subreaper: Option<Subreaper>) -> Self {
         match (subreaper, started.separate_group()) {
             (Some(mut subreaper), _) => {
                 subreaper.excluded.push(started.witness);
@@ -51,7 +51,7 @@ impl Descendants {
     }
 
     /// Returns `true` if every descendant has exited and been reaped.
-    pub(super) fn is_empty(&mut self) -> bool {
+    pub(crate) fn is_empty(&mut self) -> bool {
         match self {
             // Every descendant is a child of this process or below one, and a child stays listed until this process
             // reaps it. So a concurrent fork or exit cannot cause a wrong result.
@@ -66,7 +66,7 @@ impl Descendants {
     }
 
     /// Lists the descendants, parents first.
-    pub(super) fn all(&mut self) -> Vec<Pid> {
+    pub(crate) fn all(&mut self) -> Vec<Pid> {
         match self {
             Self::Subreaper(subreaper) => subreaper.walk(|_| true),
             Self::Groups { .. } => Vec::new(),
@@ -76,7 +76,7 @@ impl Descendants {
 
     /// Lists the descendants, except for those below a nested `distlock run`. That process forwards signals
     /// itself, and many programs skip their cleanup on a second signal.
-    pub(super) fn outside_nested_runs(&mut self) -> Vec<Pid> {
+    pub(crate) fn outside_nested_runs(&mut self) -> Vec<Pid> {
         match self {
             Self::Subreaper(subreaper) => {
                 let program =
@@ -90,7 +90,7 @@ impl Descendants {
     }
 
     /// Sends SIGKILL to every descendant.
-    pub(super) fn kill(&mut self) {
+    pub(crate) fn kill(&mut self) {
         if let Self::Groups { separate, own } = *self {
             for group in separate.into_iter().chain(own) {
                 let _ = kill_process_group(group, Signal::KILL);
@@ -102,7 +102,7 @@ impl Descendants {
     }
 
     /// Explains why a descendant has survived SIGKILL.
-    pub(super) fn survivor_message(&mut self) -> &'static str {
+    pub(crate) fn survivor_message(&mut self) -> &'static str {
         let has_other_user = match self {
             Self::Groups { separate, own } => {
                 separate.iter().chain(&*own).any(|group| test_kill_process_group(*group) == Err(Errno::PERM))
@@ -119,20 +119,20 @@ impl Descendants {
 }
 
 /// This process as the parent of all orphaned descendants.
-pub(super) struct Subreaper {
+pub(crate) struct Subreaper {
     /// The children that do not belong to the command.
     excluded: Vec<Pid>,
 }
 
 impl Subreaper {
     /// Starts adopting orphans. Call this before spawning a process. Returns `None` if this system cannot.
-    pub(super) fn start() -> Option<Self> {
+    pub(crate) fn start() -> Option<Self> {
         // Children may have survived an `exec`: `sidecar & exec distlock run ..`.
         (can_list_children() && become_subreaper()).then(|| Self { excluded: children_of(getpid()) })
     }
 
     /// Stops excluding a child that has been reaped, because a descendant may get the same ID.
-    pub(super) fn on_reaped(&mut self, child: Pid) {
+    pub(crate) fn on_reaped(&mut self, child: Pid) {
         self.excluded.retain(|excluded| *excluded != child);
     }
 
@@ -156,14 +156,14 @@ impl Subreaper {
 }
 
 /// Returns `true` if `/proc` lists children. One that was mounted in another PID namespace has different IDs.
-pub(super) fn can_list_children() -> bool {
+pub(crate) fn can_list_children() -> bool {
     fs::read_link("/proc/self").is_ok_and(|id| id == Path::new(&getpid().as_raw_pid().to_string()))
         && Path::new("/proc/thread-self/children").exists()
 }
 
 /// Reaps the adopted children that have exited. The children in `own` are skipped, because other code waits
 /// for their exit status.
-pub(super) fn reap_orphans(own: &[Option<Pid>]) {
+pub(crate) fn reap_orphans(own: &[Option<Pid>]) {
     // The kernel assigns orphans to the main thread, which is the one that calls this.
     for child in read_ids(Path::new("/proc/thread-self/children")) {
         if !own.contains(&Some(child)) {

@@ -8,13 +8,18 @@ use rustix::process::Signal;
 use tokio::time::{Instant, sleep_until};
 
 use super::{
-    EXIT_TIMEOUT,
     command::RunningCommand,
     events::{Event, Events},
     lease::{Deadline, POLL_INTERVAL, Step},
-    signals::{INTERRUPTS, Received},
 };
-use crate::{args::RunOptions, failure::print_stderr};
+use crate::{
+    args::RunOptions,
+    failure::print_stderr,
+    run::{
+        EXIT_TIMEOUT,
+        common::signals::{INTERRUPTS, Received},
+    },
+};
 
 /// How often SIGKILL is repeated, to reach the processes that were forked during the previous round.
 const KILL_INTERVAL: Duration = Duration::from_millis(2);
@@ -53,7 +58,7 @@ pub(super) async fn supervise(
     events: &mut Events,
 ) -> Ending {
     let now = Instant::now();
-    let mut supervisor = Supervisor {
+    let mut monitor = Monitor {
         guard,
         command,
         deadline: Deadline::new(guard.remaining(), options.grace, now),
@@ -66,15 +71,15 @@ pub(super) async fn supervise(
         exit: None,
         phase: Phase::Running,
     };
-    let survivor = supervisor.run(events).await;
-    if !guard.is_held() && !matches!(supervisor.stop, Some(Stop::Lost { .. })) {
-        supervisor.stop = Some(lost(guard));
+    let survivor = monitor.run(events).await;
+    if !guard.is_held() && !matches!(monitor.stop, Some(Stop::Lost { .. })) {
+        monitor.stop = Some(lost(guard));
     }
-    let Supervisor { exit, stop, .. } = supervisor;
+    let Monitor { exit, stop, .. } = monitor;
     Ending { exit, stop, survivor }
 }
 
-struct Supervisor<'a> {
+struct Monitor<'a> {
     guard: &'a LockGuard,
     command: &'a mut RunningCommand,
     deadline: Deadline,
@@ -102,7 +107,7 @@ enum Phase {
     Exited,
 }
 
-impl Supervisor<'_> {
+impl Monitor<'_> {
     /// Runs until the lock can be released. Returns a message if a process is still running then.
     async fn run(&mut self, events: &mut Events) -> Option<&'static str> {
         let guard = self.guard;

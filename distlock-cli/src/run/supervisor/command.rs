@@ -12,15 +12,19 @@ use nix::unistd::{self, getpgid, getpgrp};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group, setsid};
 use tokio::process::{Child, Command};
 
-use super::{
-    descendants::{self, Descendants, Subreaper},
-    events::Events,
-    exec, helper,
-    link::{Message, Started},
-    signals::{self, Received},
-    witness,
+use super::events::Events;
+use crate::{
+    closed_streams,
+    run::{
+        common::{
+            descendants::{self, Descendants, Subreaper},
+            helper,
+            link::{Message, Started},
+            signals::{self, Received},
+        },
+        exec, witness,
+    },
 };
-use crate::closed_streams;
 
 /// The user's command, its descendants, and the witness.
 pub(super) struct RunningCommand {
@@ -82,7 +86,7 @@ impl RunningCommand {
         events.wrapper().send(Message::Started(started));
         // Until now, Ctrl-Z could stop this process for longer than the lease. The user's program then never starts.
         if guard.is_held() {
-            // If the process has already died, the supervisor reports that.
+            // If the process has already died, the monitor reports that.
             let _ = opener.write_all(&[0]);
         }
         events.set_witness(Some((witness_id, link)));

@@ -14,34 +14,34 @@ const FORWARDED: [Signal; 6] =
 
 /// The signals that can tell the command to stop. SIGHUP only does if the terminal has hung up, or if it kills the
 /// command. Otherwise it conventionally means "reload".
-pub(super) const INTERRUPTS: [Signal; 4] = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM];
+pub(crate) const INTERRUPTS: [Signal; 4] = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM];
 
 /// One of the [`FORWARDED`] signals, as a process of the run has received it.
 #[derive(Clone, Copy)]
-pub(super) struct Received {
-    pub(super) signal: Signal,
+pub(crate) struct Received {
+    pub(crate) signal: Signal,
     /// Whether the run was started in a terminal that has hung up since.
-    pub(super) has_hung_up: bool,
+    pub(crate) has_hung_up: bool,
     /// Whether the signal was sent to the command's process group, whose members therefore have it already.
-    pub(super) has_reached_group: bool,
+    pub(crate) has_reached_group: bool,
 }
 
 impl Received {
     /// Returns `true` if the signal tells the command to stop, and `false` for a reload.
-    pub(super) fn means_stop(self) -> bool {
+    pub(crate) fn means_stop(self) -> bool {
         INTERRUPTS.contains(&self.signal) && (self.signal != Signal::HUP || self.has_hung_up)
     }
 }
 
 /// This process's handlers for the [`FORWARDED`] signals.
-pub(super) struct Handlers {
+pub(crate) struct Handlers {
     streams: Vec<(Signal, Stream)>,
     detects_hangup: bool,
 }
 
 impl Handlers {
     /// Installs the handlers. Set `detects_hangup` if this process was started in a terminal, and stays in its session.
-    pub(super) fn install(detects_hangup: bool) -> io::Result<Self> {
+    pub(crate) fn install(detects_hangup: bool) -> io::Result<Self> {
         // The command only inherits an ignored signal if no handler is installed for it.
         let handled = FORWARDED.into_iter().filter(|signal| !inherited::is_ignored(*signal));
         let streams = handled.map(|signal| Ok((signal, stream(signal)?))).collect::<io::Result<_>>()?;
@@ -49,7 +49,7 @@ impl Handlers {
     }
 
     /// Waits for the next signal.
-    pub(super) async fn next(&mut self) -> Received {
+    pub(crate) async fn next(&mut self) -> Received {
         let signal = poll_fn(|context| {
             let mut streams = self.streams.iter_mut();
             let ready =
@@ -61,7 +61,7 @@ impl Handlers {
     }
 
     /// Returns a signal that has already arrived, without waiting for one.
-    pub(super) async fn try_next(&mut self) -> Option<Received> {
+    pub(crate) async fn try_next(&mut self) -> Option<Received> {
         // Tokio only delivers signals between two polls of this task.
         tokio::task::yield_now().await;
         self.next().now_or_never()
@@ -69,19 +69,19 @@ impl Handlers {
 }
 
 /// Installs a handler for one signal.
-pub(super) fn stream(kind: Signal) -> io::Result<Stream> {
+pub(crate) fn stream(kind: Signal) -> io::Result<Stream> {
     // A signal that arrives halfway through the installation would be dropped.
     helper::with_signals_blocked(|| signal(SignalKind::from_raw(kind.as_raw())))
 }
 
 /// Returns `true` if this process has a controlling terminal. After a hangup, it has none.
-pub(super) fn has_terminal() -> bool {
+pub(crate) fn has_terminal() -> bool {
     File::open("/dev/tty").is_ok()
 }
 
-/// How the command has ended, and so how the holder and the wrapper end.
+/// How the command has ended, and so how the supervisor and the wrapper end.
 #[derive(Clone, Copy)]
-pub(super) enum Exit {
+pub(crate) enum Exit {
     Code(u8),
     Signal(i32),
 }
@@ -91,7 +91,7 @@ impl Exit {
     ///
     /// For SIGINT, this ends the process by that signal instead. A shell takes any normal exit, even with status 130, to
     /// mean that the program has handled Ctrl-C, and continues its script.
-    pub(super) fn end_process(self) -> u8 {
+    pub(crate) fn end_process(self) -> u8 {
         match self {
             Self::Code(code) => code,
             Self::Signal(signal) => {

@@ -6,17 +6,17 @@ use std::process::{Command, Stdio};
 
 use rustix::process::{Pid, getpid, test_kill_process};
 
-use super::helper::{HOLDER, parse_id};
+use super::helper::{SUPERVISOR, parse_id};
 
 /// The descendants that the latest search has found.
-pub(super) struct Search {
+pub(crate) struct Search {
     found: Vec<Descendant>,
 }
 
 #[derive(Clone, Copy)]
 struct Descendant {
     id: Pid,
-    /// Whether this is the holder of a nested `distlock run`, or is below one.
+    /// Whether this is the supervisor of a nested `distlock run`, or is below one.
     is_in_nested_run: bool,
 }
 
@@ -24,22 +24,22 @@ struct Descendant {
 struct Row {
     id: Pid,
     parent: Option<Pid>,
-    is_holder: bool,
+    is_supervisor: bool,
 }
 
 impl Search {
-    pub(super) fn below(command: Pid) -> Self {
+    pub(crate) fn below(command: Pid) -> Self {
         Self { found: vec![Descendant { id: command, is_in_nested_run: false }] }
     }
 
     /// Lists the command and its descendants.
-    pub(super) fn all(&mut self) -> Vec<Pid> {
+    pub(crate) fn all(&mut self) -> Vec<Pid> {
         self.refresh();
         self.found.iter().map(|process| process.id).collect()
     }
 
     /// Like [`all`](Self::all), but lists only the wrapper of a nested run.
-    pub(super) fn outside_nested_runs(&mut self) -> Vec<Pid> {
+    pub(crate) fn outside_nested_runs(&mut self) -> Vec<Pid> {
         self.refresh();
         self.found.iter().filter(|process| !process.is_in_nested_run).map(|process| process.id).collect()
     }
@@ -55,7 +55,7 @@ impl Search {
         while let Some(&parent) = self.found.get(next) {
             for row in rows.iter().filter(|row| row.parent == Some(parent.id)) {
                 if !self.found.iter().any(|process| process.id == row.id) {
-                    let is_in_nested_run = parent.is_in_nested_run || row.is_holder;
+                    let is_in_nested_run = parent.is_in_nested_run || row.is_supervisor;
                     self.found.push(Descendant { id: row.id, is_in_nested_run });
                 }
             }
@@ -79,6 +79,6 @@ fn run_ps() -> Option<Vec<Row>> {
 fn parse_row(line: &str) -> Option<Row> {
     let mut words = line.split_whitespace();
     let (id, parent, state) = (parse_id(words.next()?)?, parse_id(words.next()?), words.next()?);
-    let is_holder = words.nth(1) == Some(HOLDER);
-    (!state.starts_with('Z')).then_some(Row { id, parent, is_holder })
+    let is_supervisor = words.nth(1) == Some(SUPERVISOR);
+    (!state.starts_with('Z')).then_some(Row { id, parent, is_supervisor })
 }

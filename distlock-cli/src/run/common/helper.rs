@@ -22,11 +22,12 @@ use crate::failure::Failure;
 const OWN_PROGRAM: &str = "/proc/self/exe";
 /// Shell scripts use the descriptors below this one for their own redirections, as in `exec 9>file`.
 const FIRST_INHERITED: RawFd = 10;
-/// The holder's hidden subcommand.
-pub(super) const HOLDER: &str = "__holder";
+/// The supervisor's hidden subcommand. Do not rename it: users find the process by this name, and outside Linux, other
+/// versions of this program use it to start a replaced binary and to recognise a nested run.
+pub(crate) const SUPERVISOR: &str = "__holder";
 
 /// Builds a command that runs a hidden subcommand.
-pub(super) fn command(subcommand: &str) -> io::Result<process::Command> {
+pub(crate) fn command(subcommand: &str) -> io::Result<process::Command> {
     let program = if cfg!(target_os = "linux") {
         if Path::new(OWN_PROGRAM).symlink_metadata().is_err() {
             return Err(io::Error::other(format!(
@@ -43,7 +44,7 @@ pub(super) fn command(subcommand: &str) -> io::Result<process::Command> {
 }
 
 /// Calls a function with all signals blocked. A helper that it spawns inherits that mask, so Ctrl-C cannot kill the helper.
-pub(super) fn with_signals_blocked<T>(function: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+pub(crate) fn with_signals_blocked<T>(function: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     let before = SigSet::all().thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
     let result = function();
     before.thread_set_mask()?;
@@ -51,14 +52,14 @@ pub(super) fn with_signals_blocked<T>(function: impl FnOnce() -> io::Result<T>) 
 }
 
 /// Returns a copy of a descriptor, which every process inherits that is spawned while the copy is open.
-pub(super) fn inheritable(descriptor: impl AsFd) -> io::Result<OwnedFd> {
+pub(crate) fn inheritable(descriptor: impl AsFd) -> io::Result<OwnedFd> {
     let copy = fcntl_dupfd_cloexec(descriptor, FIRST_INHERITED)?;
     fcntl_setfd(&copy, FdFlags::empty())?;
     Ok(copy)
 }
 
 /// Tells the kernel to send this process a signal when the thread that spawned it exits. Only Linux can.
-pub(super) fn signal_on_parent_death(signal: Signal) {
+pub(crate) fn signal_on_parent_death(signal: Signal) {
     // On failure, the other processes of the run still react to the death.
     #[cfg(any(target_os = "linux", target_os = "android"))]
     let _ = rustix::process::set_parent_process_death_signal(Some(signal));
@@ -67,10 +68,10 @@ pub(super) fn signal_on_parent_death(signal: Signal) {
 }
 
 /// The error for a hidden subcommand that was started by hand.
-pub(super) fn misused(subcommand: &str) -> Failure {
+pub(crate) fn misused(subcommand: &str) -> Failure {
     Failure::io(format!("`{subcommand}` is internal to `distlock run`"))
 }
 
-pub(super) fn parse_id(text: &str) -> Option<Pid> {
+pub(crate) fn parse_id(text: &str) -> Option<Pid> {
     Pid::from_raw(text.parse().ok().filter(|id| *id > 0)?)
 }

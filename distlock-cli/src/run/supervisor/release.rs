@@ -4,8 +4,7 @@
 use distlock_core::{LockError, LockGuard, LockManager};
 use tokio::time::timeout;
 
-use super::EXIT_TIMEOUT;
-use crate::failure::print_stderr;
+use crate::{failure::print_stderr, run::EXIT_TIMEOUT};
 
 /// Releases a lock without `--once`. `is_loss_reported` is `true` if the run already fails because of a lost lock.
 pub(super) async fn release(guard: LockGuard, is_loss_reported: bool) {
