@@ -391,8 +391,7 @@ impl Drop for Contender<'_> {
         } else {
             queue_state.next = None;
         }
-        queue_state.accepts_local_hand_over = None;
-        let unused = queue_state.local_hand_over.take();
+        let unused = queue_state.local_hand_over.withdraw();
         drop(queue_state);
         if let Some((token, _)) = unused.as_deref() {
             // The local hand-over arrived after the contender gave up, or after the store granted it the key.

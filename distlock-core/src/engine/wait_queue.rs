@@ -124,7 +124,6 @@ impl Default for WaitQueue {
 
 /// The state shared by successive contenders and the local holder.
 #[derive(Default)]
-#[expect(clippy::struct_excessive_bools, reason = "the flags are independent of each other")]
 pub(crate) struct QueueState {
     /// The saved state of a contender that gave up.
     pub(crate) saved: Option<Box<WaitState>>,
@@ -137,18 +136,46 @@ pub(crate) struct QueueState {
     pub(crate) was_queued: bool,
     /// Whether the store queued the contender at its latest busy reply or registration. `None` before the first of those.
     pub(crate) is_queueing: Option<bool>,
-    /// Whether the latest contender has `fair = false`, but only takes a lease over while the store is queueing.
-    pub(crate) local_hand_over_needs_queue: bool,
     /// Whether a local task was granted the key while others waited, and has not released it yet.
     pub(crate) held_here: bool,
-    /// Whether the local holder's lease came from a local hand-over.
-    is_passed_on: bool,
     /// The contender, while a local release may pass it to the store as the next holder.
     pub(crate) next: Option<NextWaiter>,
-    /// The contender's terms, if it accepts a local hand-over: taking over a local holder's lease unchanged.
-    pub(crate) accepts_local_hand_over: Option<LeaseTerms>,
-    /// A lease that was handed over locally. The owner token stays the same, so the store sees no change.
-    pub(crate) local_hand_over: Option<Box<(OwnerToken, HandOver)>>,
+    pub(crate) local_hand_over: LocalHandOver,
+}
+
+/// The state of local hand-overs, in which a contender with `fair = false` takes over the local holder's lease. The
+/// owner token stays the same, so the store sees no change.
+#[derive(Default)]
+pub(crate) struct LocalHandOver {
+    /// The contender's terms, while it accepts a lease.
+    terms: Option<LeaseTerms>,
+    /// Whether the latest contender only accepts a lease while the store is queueing. This outlives `terms`, because
+    /// [`WaitQueue::awaits_contender`] reads it before the next contender has run.
+    needs_queue: bool,
+    /// A lease that was handed over, until the contender takes it.
+    pending: Option<Box<(OwnerToken, HandOver)>>,
+    /// Whether the local holder's lease came from a local hand-over.
+    is_passed_on: bool,
+}
+
+impl LocalHandOver {
+    /// Leaves a lease for the contender, which then accepts no other.
+    fn pass_on(&mut self, owner: OwnerToken, hand_over: HandOver) {
+        self.terms = None;
+        self.is_passed_on = true;
+        self.pending = Some(Box::new((owner, hand_over)));
+    }
+
+    /// Takes the lease that was handed over, if any.
+    pub(crate) fn take(&mut self) -> Option<Box<(OwnerToken, HandOver)>> {
+        self.pending.take()
+    }
+
+    /// Stops accepting leases, and returns any lease that the contender has not taken.
+    pub(crate) fn withdraw(&mut self) -> Option<Box<(OwnerToken, HandOver)>> {
+        self.terms = None;
+        self.take()
+    }
 }
 
 /// The holder of a key, as reported in a busy reply.
@@ -275,7 +302,7 @@ impl WaitQueue {
     /// local holder has not registered for the hand-over yet.
     pub(crate) fn awaits_contender(&self) -> bool {
         let state = self.state.lock();
-        let must_find_out = state.local_hand_over_needs_queue && state.is_queueing.is_none();
+        let must_find_out = state.local_hand_over.needs_queue && state.is_queueing.is_none();
         (state.was_queued || must_find_out) && state.held_here && state.next.is_none()
     }
 
@@ -286,7 +313,7 @@ impl WaitQueue {
     pub(crate) fn take_next(&self) -> Option<NextWaiter> {
         let mut state = self.state.lock();
         state.held_here = false;
-        let was_passed_on = std::mem::take(&mut state.is_passed_on);
+        let was_passed_on = std::mem::take(&mut state.local_hand_over.is_passed_on);
         // Without a queue in the store, a contender listens to `released`, and an earlier request would be wasted.
         if was_passed_on && state.was_queued && state.next.is_none() {
             self.wake.notify_one();
@@ -309,9 +336,7 @@ impl WaitQueue {
             return false;
         }
         let Some(hand_over) = lease.local_hand_over(now) else { return false };
-        state.accepts_local_hand_over = None;
-        state.is_passed_on = true;
-        state.local_hand_over = Some(Box::new((lease.owner, hand_over)));
+        state.local_hand_over.pass_on(lease.owner, hand_over);
         self.wake.notify_one();
         true
     }
@@ -354,16 +379,16 @@ impl WaitQueue {
 impl QueueState {
     /// Whether the contender would take this lease over unchanged, and may do so.
     fn accepts(&self, lease: &Lease) -> bool {
-        self.accepts_local_hand_over == Some(LeaseTerms::of(lease))
-            && (!self.local_hand_over_needs_queue || self.is_queueing == Some(true))
+        self.local_hand_over.terms == Some(LeaseTerms::of(lease))
+            && (!self.local_hand_over.needs_queue || self.is_queueing == Some(true))
     }
 
     /// Records whether a new contender accepts a local hand-over, and on which `terms`.
     pub(crate) fn set_local_hand_over(&mut self, terms: Option<LeaseTerms>, needs_queue: bool) {
-        self.accepts_local_hand_over = terms;
-        self.local_hand_over_needs_queue = terms.is_some() && needs_queue;
+        self.local_hand_over.terms = terms;
+        self.local_hand_over.needs_queue = terms.is_some() && needs_queue;
         // Only a request shows whether the store queues waiters. Behind short holds, the backoff would never elapse.
-        if self.local_hand_over_needs_queue && self.is_queueing.is_none() && self.held_here {
+        if self.local_hand_over.needs_queue && self.is_queueing.is_none() && self.held_here {
             self.retry = None;
         }
     }
