@@ -17,11 +17,7 @@ use std::{
 
 use tokio::sync::watch;
 
-use super::retry::SLOW_LOOKUP;
-use crate::{
-    types::error::{StoreError, StoreErrorKind},
-    util::sync::Mutex,
-};
+use crate::{types::error::StoreError, util::sync::Mutex};
 
 /// How long the result of a slow lookup is used. It has to outlast the lookups that depend on it, such as that of the
 /// primary which a sentinel reports.
@@ -36,6 +32,11 @@ static NAMES: Mutex<(u32, BTreeMap<String, Name>)> = Mutex::new((0, BTreeMap::ne
 
 /// The addresses of a name, with port 0, or the reason why there are none.
 type Outcome = Result<Vec<SocketAddr>, String>;
+
+/// The payload of the [`io::Error`] for a failed lookup. `std::io` has no error kind for that.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct LookupFailed(pub(super) String);
 
 struct Name {
     /// When each running lookup started, oldest first.
@@ -85,7 +86,7 @@ pub(super) fn resolve(
     };
     async move {
         outcomes.changed().await.map_err(io::Error::other)?;
-        let mut addresses = outcomes.borrow().clone().map_err(io::Error::other)?;
+        let mut addresses = outcomes.borrow().clone().map_err(LookupFailed).map_err(io::Error::other)?;
         for address in &mut addresses {
             address.set_port(port);
         }
@@ -107,20 +108,20 @@ pub(super) fn explain_timeout(host: &str, connect_timeout: Duration) -> Option<S
         // The lookup has finished, so the server may be unreachable too.
         let took = name.latest.as_ref().filter(|latest| has_delayed(latest))?.took.as_millis();
         let detail = format!(
-            "timed out connecting after {connect_timeout:?}, and {SLOW_LOOKUP} `{host}` took {took}ms; if the server is \
+            "timed out connecting after {connect_timeout:?}, and the DNS lookup of `{host}` took {took}ms; if the server is \
              running, check the name servers, or raise `connect_timeout`"
         );
-        Some(StoreError::new(StoreErrorKind::Unreachable, detail))
+        Some(StoreError::slow_lookup(detail))
     })
 }
 
 /// Returns the error for an attempt whose time was used up by the lookup of `host`.
 pub(super) fn timed_out(host: &str, connect_timeout: Duration) -> StoreError {
     let detail = format!(
-        "timed out waiting for {SLOW_LOOKUP} `{host}` after {connect_timeout:?}; check the name servers, or raise \
+        "timed out waiting for the DNS lookup of `{host}` after {connect_timeout:?}; check the name servers, or raise \
          `connect_timeout`"
     );
-    StoreError::new(StoreErrorKind::Unreachable, detail)
+    StoreError::slow_lookup(detail)
 }
 
 fn with_names<T>(use_them: impl FnOnce(&mut BTreeMap<String, Name>) -> T) -> T {

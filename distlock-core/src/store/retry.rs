@@ -27,9 +27,6 @@ const MAX_RESENDS: u8 = 2;
 const MAX_LOOKUP_WAIT: Duration = Duration::from_secs(15);
 const LOOKUP_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// The words in each message about a slow DNS lookup.
-pub(super) const SLOW_LOOKUP: &str = "the DNS lookup of";
-
 /// An in-flight command that is resent if its connection breaks.
 pub(crate) struct Resending<T> {
     pending: StoreFuture<T>,
@@ -101,14 +98,6 @@ pub(crate) async fn send_with_retries<T>(send: impl Fn() -> StoreFuture<T>) -> R
     poll_fn(|cx| command.poll(cx, &send)).await
 }
 
-/// Returns whether a slow DNS lookup is among the causes of a transient error.
-///
-/// This reads the message, because nothing else remains when the errors of several hosts, sentinels or nodes are
-/// combined.
-pub(super) fn is_slow_lookup(error: &StoreError) -> bool {
-    error.is_transient() && error.to_string().contains(SLOW_LOOKUP)
-}
-
 /// Repeats `attempt` for up to [`MAX_LOOKUP_WAIT`] while it fails because of a slow DNS lookup.
 pub(crate) async fn wait_for_lookups<T, F>(attempt: impl Fn() -> F) -> Result<T, StoreError>
 where
@@ -122,7 +111,7 @@ where
             result => return result,
         };
         // The attempt in which a lookup finishes may have too little time left, so it does not count.
-        let is_slow = is_slow_lookup(&error);
+        let is_slow = error.is_slow_lookup();
         if !is_slow && !was_slow {
             return Err(error);
         }
@@ -137,4 +126,36 @@ pub(crate) fn poll_once<T>(poll: impl FnMut(&mut Context<'_>) -> Poll<T>) -> Opt
     // If the task has used up tokio's cooperative budget, a normal poll would not send or receive anything.
     let future = unconstrained(poll_fn(poll));
     catch_unwind(AssertUnwindSafe(|| future.now_or_never())).unwrap_or(None)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{cell::Cell, future::ready};
+
+    use StoreErrorKind::{NoQuorum, Refused, Unavailable, Unreachable};
+
+    use super::*;
+
+    async fn is_retried(error: StoreError) -> bool {
+        let first = Cell::new(Some(error));
+        wait_for_lookups(|| ready(first.take().map_or(Ok(()), Err))).await.is_ok()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_lookup_is_retried_after_its_error_is_wrapped_and_combined() {
+        let slow = StoreError::slow_lookup("slow").at("db.test").before_sending();
+        let causes = [StoreError::timed_out(), StoreError::new(Unavailable, "skipped").with_source(slow)];
+        let combined = |kind| StoreError::combined(kind, "all failed".to_owned(), &causes);
+        assert!(is_retried(combined(NoQuorum)).await);
+        assert!(!is_retried(combined(Refused)).await, "the error is permanent");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_message_that_only_mentions_a_slow_lookup_is_not_retried() {
+        let error =
+            StoreError::new(Unreachable, "timed out waiting for the DNS lookup of `db.test` after 1s");
+        let combined = StoreError::combined(NoQuorum, error.to_string(), [&error]);
+        assert!(!is_retried(error).await);
+        assert!(!is_retried(combined).await);
+    }
 }

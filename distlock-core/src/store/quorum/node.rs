@@ -17,7 +17,7 @@ use tokio::{
 
 use crate::{
     runtime::PerRuntime,
-    store::{Capabilities, Store, StoreFuture, cache::SweptMap, retry::is_slow_lookup},
+    store::{Capabilities, Store, StoreFuture, cache::SweptMap},
     telemetry::events,
     types::{
         error::{StoreError, StoreErrorKind},
@@ -119,12 +119,7 @@ impl Node {
         let Some(outage) = self.outages.current() else { return Ok(()) };
         match &*outage.lock() {
             Some(outage) if outage.is_being_probed() => {
-                let mut error =
-                    StoreError::new(StoreErrorKind::Unavailable, "skipped after an earlier failure");
-                // `connect` waits for as long as the message names a lookup.
-                if is_slow_lookup(&outage.error) {
-                    error = error.with_advice(&outage.error.to_string());
-                }
+                let error = StoreError::new(StoreErrorKind::Unavailable, "skipped after an earlier failure");
                 Err(error.with_source(outage.error.clone()))
             }
             _ => Ok(()),

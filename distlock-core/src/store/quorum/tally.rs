@@ -128,7 +128,7 @@ impl<T: Vote> Tally<T> {
         let may_recover = nodes.len() - down >= majority(nodes.len());
         let longest = windows.into_iter().max().unwrap_or_default();
         let window = if may_recover { longest } else { Duration::ZERO };
-        StoreError::new(StoreErrorKind::NoQuorum, detail).with_retry_window(window)
+        StoreError::combined(StoreErrorKind::NoQuorum, detail, errors).with_retry_window(window)
     }
 }
 

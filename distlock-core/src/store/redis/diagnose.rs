@@ -10,6 +10,7 @@ use super::{
         Preflight, findings,
         probes::{self, Probe, ProbeResults},
     },
+    errors::Rejection,
     key_op::Inner,
     script::SET_COMMANDS,
     subscriptions::MAX_HANG_UPS,
@@ -72,7 +73,7 @@ impl Preflight {
             let error = results.error(Probe::Tracking);
             rights.push(right(
                 "CLIENT TRACKING",
-                error.is_some_and(|error| error.to_string().contains("syntax error")),
+                error.and_then(StoreError::cause) == Some(&Rejection::Syntax),
             ));
         }
         rights

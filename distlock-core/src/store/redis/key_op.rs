@@ -9,7 +9,7 @@ use super::{
     channel::Listeners,
     check::Preflight,
     connect::{single::Connections, wire::Connection},
-    errors::{Denial, breaks_connection, classify, explain_denial},
+    errors::{Denial, breaks_connection, classify, classify_for_key},
     keys::RedisKey,
     permits::hints::PermitHints,
     script::{OWNED_WITH_WAITERS, Script, millis},
@@ -262,7 +262,7 @@ impl KeyOp {
     /// Classifies an error. If the connection is unusable, for example because it timed out or the server was
     /// demoted to a replica, discards it so that the next operation reconnects.
     fn failed(&self, error: RedisError, script: Option<Script>) -> StoreError {
-        let error = explain_denial(classify(error), self.lock(), script.map(Script::code));
+        let error = classify_for_key(error, self.lock(), script.map(Script::code));
         self.store.outage.command_failed(self.started, self.store.preflight.address(), &error);
         if breaks_connection(&error) {
             (self.connection.discard)();

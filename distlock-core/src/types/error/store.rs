@@ -38,6 +38,8 @@ pub struct StoreError {
     denial: Option<Denial>,
     /// Whether [`Store::done`](crate::Store::done) has failed although it could tell that the key has no intact record.
     has_no_intact_record: bool,
+    /// Whether a slow DNS lookup is among the causes.
+    has_slow_lookup: bool,
 }
 
 impl fmt::Display for StoreError {
@@ -200,6 +202,7 @@ impl StoreError {
             retry_window: Duration::ZERO,
             denial: None,
             has_no_intact_record: false,
+            has_slow_lookup: false,
         }
     }
 
@@ -225,7 +228,28 @@ impl StoreError {
     #[must_use]
     pub fn with_source(mut self, source: impl StdError + Send + Sync + 'static) -> Self {
         self.source = Some(Arc::new(source));
+        self.has_slow_lookup |= self.cause::<Self>().is_some_and(|cause| cause.has_slow_lookup);
         self
+    }
+
+    /// Creates an error that summarises the `causes` from several hosts, sentinels or nodes.
+    pub(crate) fn combined<'a>(
+        kind: StoreErrorKind,
+        detail: String,
+        causes: impl IntoIterator<Item = &'a Self>,
+    ) -> Self {
+        let has_slow_lookup = causes.into_iter().any(|cause| cause.has_slow_lookup);
+        Self { has_slow_lookup, ..Self::new(kind, detail) }
+    }
+
+    /// Creates the error for an attempt to connect that timed out during or after a slow DNS lookup.
+    pub(crate) fn slow_lookup(detail: impl Into<String>) -> Self {
+        Self { has_slow_lookup: true, ..Self::new(StoreErrorKind::Unreachable, detail) }
+    }
+
+    /// Returns whether this error is transient, and a slow DNS lookup is among its causes.
+    pub(crate) fn is_slow_lookup(&self) -> bool {
+        self.has_slow_lookup && self.is_transient()
     }
 
     /// Marks an error as having occurred before anything was sent on the connection. A disconnect or a

@@ -236,16 +236,18 @@ pub(super) fn of_fallback(with_tls: &StoreError, without_tls: &Error, fallback: 
 pub(super) fn of_all_addresses(failures: &[StoreError]) -> StoreError {
     // A server often listens on only one address of its name, as with `localhost`. Its response is what matters.
     let response = || failures.iter().map(StoreError::kind).find(|&kind| kind != Unreachable);
-    StoreError::new(permanent_kind(failures).or_else(response).unwrap_or(Unreachable), list(failures))
+    let kind = permanent_kind(failures).or_else(response).unwrap_or(Unreachable);
+    StoreError::combined(kind, list(failures), failures)
 }
 
 /// Combines the errors of all hosts.
 pub(super) fn of_all_hosts(failures: Vec<StoreError>) -> StoreError {
     match <[_; 1]>::try_from(failures) {
         Ok([only]) => only,
-        Err(failures) => StoreError::new(
+        Err(failures) => StoreError::combined(
             permanent_kind(&failures).unwrap_or(Unreachable),
             format!("no host accepts writes: {}", list(&failures)),
+            &failures,
         ),
     }
 }

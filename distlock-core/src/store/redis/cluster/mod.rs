@@ -32,9 +32,8 @@ use super::{
 use crate::{
     store::{
         Acquired, Capabilities, Completion, Diagnosis, DiagnosisFuture, Done, Enqueue, HintFuture,
-        HolderPages, NextWaiter, ServerDiagnosis, Store, StoreFuture,
-        redis::settings::RedisSettings,
-        retry::{is_slow_lookup, wait_for_lookups},
+        HolderPages, NextWaiter, ServerDiagnosis, Store, StoreFuture, redis::settings::RedisSettings,
+        retry::wait_for_lookups,
     },
     types::{
         error::{LockError, StoreError, StoreErrorKind},
@@ -89,11 +88,11 @@ impl ClusterStore {
             self.servers.refresh(None).await?;
             let probed = self.probe_primaries().await;
             let slow =
-                probed.iter().filter_map(|probed| probed.as_ref().err()).find(|error| is_slow_lookup(error));
+                probed.iter().filter_map(|probed| probed.as_ref().err()).find(|error| error.is_slow_lookup());
             slow.cloned().map_or(Ok(probed), Err)
         });
         let probed = match resolved.await {
-            Err(error) if is_slow_lookup(&error) && !self.servers.primaries().is_empty() => {
+            Err(error) if error.is_slow_lookup() && !self.servers.primaries().is_empty() => {
                 self.probe_primaries().await
             }
             probed => probed?,

@@ -119,14 +119,16 @@ impl Sentinels {
         if silent > 0 {
             reasons.push(format!("{silent} did not respond within {:?}", self.max_wait));
         }
-        if let Some(slow_lookup) = self.slow_lookup() {
+        let slow_lookup = self.slow_lookup();
+        if let Some(slow_lookup) = &slow_lookup {
             reasons.push(slow_lookup.to_string());
         } else if failed.iter().all(|error| error.kind() == StoreErrorKind::TimedOut) {
             reasons.push(StoreError::IS_IT_RUNNING.to_owned());
         }
         let detail =
             format!("no sentinel reported the primary of `{}`: {}", self.service, reasons.join("; "));
-        StoreError::new(kind.unwrap_or(StoreErrorKind::Unreachable), detail)
+        let causes = failed.iter().chain(&slow_lookup);
+        StoreError::combined(kind.unwrap_or(StoreErrorKind::Unreachable), detail, causes)
     }
 
     /// Spawns a task on the current runtime that calls `switched` when the sentinels vote for a primary other
