@@ -127,7 +127,8 @@ impl Reply {
 
 fn request(method: &str, uri: &str, headers: &[(&str, &str)], body: impl Into<Body>) -> Request {
     let request = Request::builder().method(method).uri(uri);
-    let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+    let request =
+        headers.iter().fold(request, |request, (name, value)| request.header(*name, value.as_bytes()));
     request.body(body.into()).unwrap()
 }
 
