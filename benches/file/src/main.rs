@@ -9,6 +9,7 @@
 //! - [`locks`] measures uncontended locks.
 //! - [`waiters`] measures hand-overs and idle waiters, in child processes.
 //! - [`takeover`] measures how soon a waiter follows a long hold, or a killed holder.
+//! - [`process`] starts the child processes.
 //! - [`rounds`] interleaves the measurements, and summarises them.
 
 use std::{env, process::ExitCode};
@@ -16,6 +17,7 @@ use std::{env, process::ExitCode};
 use test_support::RedisServer;
 
 mod locks;
+mod process;
 #[path = "../../postgres/src/rounds.rs"]
 mod rounds;
 mod takeover;

@@ -12,8 +12,8 @@ use tokio::{
 };
 
 use crate::{
+    process::{child, now_ms},
     rounds::print,
-    waiters::{child, now_ms},
 };
 
 /// Waiters poll less often the longer a key is held.

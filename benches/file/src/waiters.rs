@@ -1,41 +1,26 @@
 //! Waiters in other processes: how soon they get a released key, and how much CPU time they use until then.
 
 use std::{
-    env, fs,
-    process::Stdio,
-    time::{Duration, Instant, UNIX_EPOCH},
+    fs,
+    time::{Duration, Instant},
 };
 
 use distlock_core::LockManager;
 use futures_util::future::{join_all, try_join_all};
 use test_support::{RedisServer, TempDir, eventually};
-use tokio::{
-    process::{Child, Command},
-    time::sleep,
-};
+use tokio::{process::Child, time::sleep};
 
-use crate::{rounds::print, takeover};
+use crate::{
+    process::{child, now_ms},
+    rounds::print,
+    takeover,
+};
 
 const PROCESSES: usize = 4;
 const IDLE_WAITERS: usize = 100;
 
 /// How long each measurement lasts.
 const DURATION: Duration = Duration::from_secs(2);
-
-pub(crate) fn now_ms() -> f64 {
-    UNIX_EPOCH.elapsed().expect("a clock").as_secs_f64() * 1e3
-}
-
-pub(crate) fn child(arguments: &[&str]) -> Child {
-    let mut command = Command::new(env::current_exe().expect("this program"));
-    command
-        .args(arguments)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .kill_on_drop(true)
-        .spawn()
-        .expect("a child")
-}
 
 /// Runs this process as a [`child`], and returns whether the arguments are those of a child. A child has the
 /// same kind of runtime as `distlock run`.
