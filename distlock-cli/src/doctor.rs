@@ -33,9 +33,9 @@ pub(crate) async fn run(servers: &Servers, as_json: bool) -> Result<u8, Failure>
     if diagnosis.worst() != Some(CheckState::Broken) && !diagnosis.servers.iter().any(covers_connecting) {
         checks.push((
             "all",
-            match servers.connect().await {
+            match servers.connect_observer().await {
                 Ok(manager) => listing(&manager).await,
-                Err(failure) => connect_failure(&failure),
+                Err(error) => connect_failure(error),
             },
         ));
     }
@@ -184,9 +184,12 @@ async fn listing(manager: &LockManager) -> Row {
     Row { name: "listing", state, finding }
 }
 
-fn connect_failure(failure: &Failure) -> Row {
-    let finding = failure.message.strip_prefix("lock configuration error: ").unwrap_or(&failure.message);
-    Row { name: "connect", state: CheckState::Broken, finding: finding.to_owned() }
+fn connect_failure(error: LockError) -> Row {
+    let finding = match error {
+        LockError::Config { reason, .. } => with_cli_names(&reason),
+        error => Failure::from(error).message,
+    };
+    Row { name: "connect", state: CheckState::Broken, finding }
 }
 
 fn to_table(checks: &[(&str, Row)]) -> String {

@@ -102,10 +102,10 @@ pub(crate) fn with_cli_names(message: &str) -> String {
 }
 
 /// Phrases in the library's messages and their replacements, applied in this order.
-const CLI_NAMES: [(&str, &str); 15] = [
-    ("invalid ttl ", "invalid --ttl "),
-    ("invalid at_least ", "invalid --at-least "),
-    ("invalid once ", "invalid --once "),
+///
+/// These only reword advice, and no decision may depend on them. Give each entry an end-to-end test, which fails if the
+/// library's message changes.
+const CLI_NAMES: [(&str, &str); 12] = [
     ("use `.password(..)`", "set DISTLOCK_PASSWORD"),
     ("add it to the URL or set PGPASSWORD", "set DISTLOCK_PASSWORD or PGPASSWORD"),
     ("`.username(..)`", "DISTLOCK_USERNAME"),

@@ -2,7 +2,7 @@
 
 use std::{env, fs, path::Path};
 
-use distlock_core::{Key, LockManager, LockManagerBuilder, Tls};
+use distlock_core::{Key, LockError, LockManager, LockManagerBuilder, Tls};
 
 use crate::{
     args::ServerOptions,
@@ -52,6 +52,11 @@ impl Servers {
     /// [`connect`](LockManager::connect).
     pub(crate) async fn connect(&self) -> Result<LockManager, Failure> {
         self.build()?;
+        Ok(self.connect_observer().await?)
+    }
+
+    /// Like [`connect`](Self::connect), but returns the library's error.
+    pub(crate) async fn connect_observer(&self) -> Result<LockManager, LockError> {
         let locks = self.builder().observer().connect().await?;
         warn_about_namespace(&locks);
         Ok(locks)

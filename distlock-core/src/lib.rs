@@ -129,7 +129,7 @@ pub mod __private {
             url::{is_invisible, parse_duration},
         },
         telemetry::events::{function_not_run, function_skipped, function_stopped},
-        types::token::default_label,
+        types::{error::quoted, token::default_label},
     };
     pub use crate::{
         telemetry::events::{result_is_hidden, status_is_hidden},

@@ -5,7 +5,7 @@ use std::fs;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use test_support::{RedisServer, free_port};
 
-use crate::process::{distlock_at, outcome};
+use crate::process::{distlock_at, outcome, refusing_port};
 
 /// Contains the characters that are special in URLs or in form encoding.
 const PASSWORD: &str = "s3cret/+%2F&=?#@: \u{e9}";
@@ -61,6 +61,24 @@ async fn every_subcommand_warns_about_a_key_with_whitespace_around_it() {
                 outcome.stderr.matches(&format!("the key {key:?} starts or ends with whitespace")).count();
             assert_eq!((outcome.status, warnings), (status, expected), "{arguments:?}: {}", outcome.stderr);
         }
+    }
+}
+
+#[tokio::test]
+async fn advice_about_a_url_names_flags_and_variables_instead_of_methods() {
+    let (_reserved, port) = refusing_port();
+    for (login, rest, expected) in [
+        (":a/b@", "", "or set DISTLOCK_PASSWORD;"),
+        ("other@", "", "by DISTLOCK_USERNAME or"),
+        (":other@", "", "by DISTLOCK_PASSWORD or"),
+        ("", "#insecure", "pass the server's CA to `--cacert`"),
+        ("", "?sni=localhost", "by both the command line and URL parameters"),
+    ] {
+        let url = format!("rediss://{login}127.0.0.1:{port}{rest}");
+        let mut command = distlock_at(&url, &["--sni", "localhost", "ls"]);
+        let outcome =
+            outcome(command.env("DISTLOCK_USERNAME", "app").env("DISTLOCK_PASSWORD", PASSWORD)).await;
+        assert!(outcome.status == 64 && outcome.stderr.contains(expected), "{url}: {}", outcome.stderr);
     }
 }
 

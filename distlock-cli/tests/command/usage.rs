@@ -39,6 +39,7 @@ async fn a_key_or_a_ttl_that_cannot_be_used_is_refused() {
         (&["run", "order:42", "--ttl", "1ms", "--", "true"], "invalid --ttl 1ms"),
         (&["run", "order:42", "--ttl", "9999h", "--", "true"], "invalid --ttl 9999h"),
         (&["run", "nightly", "--at-least", "20h", "--", "true"], "invalid --at-least 20h"),
+        (&["run", "nightly", "--once", "9999h", "--", "true"], "invalid --once 9999h for `nightly`: must"),
         (&["run", "nightly", "--at-least", "90m", "--ttl", "1h", "--", "true"], "exceeds the ttl of 1h,"),
     ] {
         let outcome = outcome(&mut distlock_at(&server.url(), arguments)).await;

@@ -1,6 +1,8 @@
 //! Acquires the lock, and explains a failure to do so.
 
-use distlock_core::{LockError, LockGuard, LockManager, LockRequest};
+use std::time::Duration;
+
+use distlock_core::{__private::quoted, LockError, LockGuard, LockManager, LockRequest, Setting};
 
 use super::waiting;
 use crate::{
@@ -88,7 +90,9 @@ pub(super) async fn not_acquired(
         LockError::AlreadyDone { .. } => {
             skipped(error, options.done_exit_code.unwrap_or(options.conflict_exit_code))
         }
-        LockError::InvalidDuration { .. } => Err(invalid_duration(error, options)),
+        LockError::InvalidDuration { key, setting, value, reason, .. } => {
+            Err(invalid_duration(key, *setting, *value, reason, options))
+        }
         _ => Err(error.into()),
     }
 }
@@ -110,13 +114,28 @@ fn skipped(error: LockError, status: u8) -> Result<u8, Failure> {
     if status == 0 { Ok(0) } else { Err(Failure { status, ..error.into() }) }
 }
 
-/// Converts an invalid-duration error, showing the durations as the user typed them.
-fn invalid_duration(error: LockError, options: &RunOptions) -> Failure {
-    let mut failure = Failure::from(error);
-    for DurationArg { duration, text } in
-        [&options.ttl, &options.at_least, &options.once].into_iter().flatten()
-    {
-        failure.message = failure.message.replace(&format!(" {duration:?}"), &format!(" {text}"));
-    }
-    failure
+/// Reports an invalid duration with its flag, showing the durations as the user typed them.
+fn invalid_duration(
+    key: &str,
+    setting: Setting,
+    value: Duration,
+    reason: &str,
+    options: &RunOptions,
+) -> Failure {
+    let (flag, argument) = match setting {
+        Setting::Ttl => ("--ttl", options.ttl.as_ref()),
+        Setting::AtLeast => ("--at-least", options.at_least.as_ref()),
+        Setting::Once => ("--once", options.once.as_ref()),
+        // `request` sets no other duration that the library validates.
+        _ => ("duration", None),
+    };
+    let value = argument.map_or_else(|| format!("{value:?}"), |argument| argument.text.clone());
+    let reason = match (setting, &options.ttl) {
+        // The TTL is the only limit of `at_least`.
+        (Setting::AtLeast, Some(DurationArg { text, .. })) => {
+            &format!("exceeds the ttl of {text}, so the lease would expire first; increase the ttl")
+        }
+        _ => reason,
+    };
+    Failure::usage(format!("invalid {flag} {value} for {}: {reason}", quoted(key)))
 }

@@ -31,7 +31,7 @@ impl Subscriber for Printer {
         let mut fields = Fields::default();
         event.record(&mut fields);
         let Fields { server, directory, finding } = fields;
-        if finding.contains("maxmemory-policy") {
+        if event.metadata().fields().field("may_evict").is_some() {
             print_stderr(&printable(&format!("unsafe Redis configuration at {server}: {finding}")));
         } else if !directory.is_empty() && !finding.is_empty() {
             print_stderr(&printable(&format!("unsafe lock directory `{directory}`: {finding}")));

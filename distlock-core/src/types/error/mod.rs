@@ -512,7 +512,8 @@ impl fmt::Display for Setting {
 }
 
 /// Formats a key for a message: in backticks, truncated if it is long, and with control characters escaped.
-fn quoted(key: &str) -> String {
+#[must_use]
+pub fn quoted(key: &str) -> String {
     const SHOWN: usize = 200;
     // Also escape Unicode bidirectional controls, which would reorder the surrounding text.
     let is_escaped = |c: char| {

@@ -197,7 +197,8 @@ impl Preflight {
         self.known_commands.record_deletes(has_delifeq, has_delex);
         if !self.has_passed.swap(true, Ordering::Relaxed) {
             for check in diagnosis.checks.iter().filter(|check| check.state == CheckState::Weak) {
-                events::unsafe_server_config(&self.server.address, &check.finding);
+                let may_evict = check.subject == CheckSubject::Eviction;
+                events::unsafe_server_config(&self.server.address, &check.finding, may_evict);
             }
         }
         Ok(results.info)
