@@ -30,6 +30,8 @@ mod run_loss;
 mod run_nemesis;
 mod run_shell;
 mod run_signals;
+#[cfg(target_os = "linux")]
+mod run_stopped;
 mod run_terminal;
 mod run_waiting;
 #[cfg(target_os = "linux")]

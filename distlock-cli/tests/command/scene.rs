@@ -323,6 +323,10 @@ impl Process {
         let _ = killpg(Pid::from_raw(self.0), signal);
     }
 
+    pub(crate) async fn stopped(self) {
+        eventually(SOON, async || self.stat(3) == Some('T')).await;
+    }
+
     pub(crate) async fn exited(self) {
         eventually(SOON, async || !self.is_alive()).await;
     }

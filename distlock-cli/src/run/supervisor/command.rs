@@ -104,10 +104,21 @@ impl RunningCommand {
         self.signal_each(id_of(&self.child), received.signal, received.has_reached_group);
     }
 
-    /// Sends a signal to the command and its descendants, except for those that have received it already.
-    pub(super) fn forward_to_all(&mut self, received: Received) {
-        let processes = self.descendants.outside_nested_runs();
-        self.broadcast(processes, received.signal, received.has_reached_group);
+    /// Forwards a signal that means "stop" to the command, and to its descendants unless `is_command_only` is set.
+    /// Processes that have received the signal already are skipped.
+    pub(super) fn interrupt(&mut self, received: Received, is_command_only: bool) {
+        // A stopped process only handles the signal once it is resumed, but the SIGCONT of a hangup or a service manager
+        // only reaches the wrapper. The list comes first, as in `terminate`.
+        let to_resume = (!received.has_reached_group).then(|| self.descendants.all());
+        if is_command_only {
+            self.forward_to_command(received);
+        } else {
+            let processes = self.descendants.outside_nested_runs();
+            self.broadcast(processes, received.signal, received.has_reached_group);
+        }
+        if let Some(processes) = to_resume {
+            self.broadcast(processes, Signal::CONT, false);
+        }
     }
 
     /// Sends SIGTERM to the command and its descendants, and then SIGCONT so that stopped processes can handle it.

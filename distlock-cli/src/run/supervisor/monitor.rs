@@ -220,9 +220,9 @@ impl Monitor<'_> {
     /// signal that they do not expect.
     fn forward(&mut self, received: Received) {
         self.stop_after_exit(received.means_stop());
-        if received.means_stop() && !self.signals_command_only {
-            self.broadcast = Some(received.signal);
-            self.command.forward_to_all(received);
+        if received.means_stop() {
+            self.broadcast = (!self.signals_command_only).then_some(received.signal);
+            self.command.interrupt(received, self.signals_command_only);
         } else {
             self.command.forward_to_command(received);
         }
