@@ -7,6 +7,7 @@
 //! Single measurements can differ by a factor of two. Each case therefore runs many short rounds, in which the
 //! locks take turns, and compares the locks within each round.
 //!
+//! - [`blocked_keys`] counts failed calls with slow commits and stuck keys.
 //! - [`cases`] has the measurements.
 //! - [`crowds`] measures a permit and a reader beside many other holders.
 //! - [`instructions`] counts the server's instructions. It needs Valgrind, and only runs if you name it.
@@ -18,6 +19,7 @@ use std::{env, process::ExitCode};
 
 use test_support::PostgresServer;
 
+mod blocked_keys;
 mod cases;
 mod crowds;
 mod instructions;
@@ -26,7 +28,7 @@ mod old_snapshot;
 mod rounds;
 
 const DEFAULT_ROUNDS: usize = 15;
-const CASES: [&str; 9] = [
+const CASES: [&str; 10] = [
     "single",
     "concurrent",
     "handover",
@@ -34,6 +36,7 @@ const CASES: [&str; 9] = [
     "renewals",
     "crowds",
     "snapshot",
+    "blocked-keys",
     "slow-flush",
     "instructions",
 ];
@@ -90,6 +93,9 @@ async fn main() -> ExitCode {
     }
     if is_selected("snapshot") {
         old_snapshot::run(&server).await;
+    }
+    if is_selected("blocked-keys") {
+        blocked_keys::run(&SETTINGS).await;
     }
     if is_selected("slow-flush") {
         println!("\nWith {}:", SLOW_FLUSH.join(", "));

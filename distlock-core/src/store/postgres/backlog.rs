@@ -14,15 +14,11 @@ use tokio::time::Instant;
 
 use super::{
     errors,
-    job::{Job, Request},
+    job::{Job, MAX_BATCH_LEN, Request},
     operation::{Action, KeyId, Operation},
     turns::Turns,
 };
 use crate::{types::error::StoreError, util::backoff::Backoff};
-
-/// The maximum number of operations in a batch. Each takes an advisory lock, and the server's lock table has
-/// room for 64 per connection by default.
-pub(super) const MAX_BATCH_LEN: usize = 64;
 
 /// The maximum size of a batch's keys and payloads. A larger operation is sent alone.
 const MAX_BATCH_BYTES: usize = 256 << 10;

@@ -5,6 +5,10 @@ use tokio::{sync::oneshot, time::Instant};
 use super::{operation::Operation, reply::Reply};
 use crate::types::error::StoreError;
 
+/// The maximum number of operations in a batch. Each takes an advisory lock, and the server's lock table has
+/// room for 64 per connection by default.
+pub(super) const MAX_BATCH_LEN: usize = 64;
+
 /// An operation, and the channel for its reply.
 pub(super) struct Job {
     pub(super) operation: Operation,

@@ -8,7 +8,7 @@ use std::{collections::VecDeque, time::Duration};
 use tokio::time::Instant;
 
 use super::{
-    backlog::MAX_BATCH_LEN,
+    job::MAX_BATCH_LEN,
     operation::{Action, KeyId, Operation},
     reply::Reply,
 };

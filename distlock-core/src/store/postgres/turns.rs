@@ -9,7 +9,10 @@ use std::{cmp::Reverse, collections::VecDeque, time::Duration};
 
 use tokio::time::Instant;
 
-use super::{job::Job, operation::KeyId};
+use super::{
+    job::{Job, MAX_BATCH_LEN},
+    operation::KeyId,
+};
 use crate::util::sys::HashMap;
 
 /// For how long a key counts as busy after a successful retry. Slow commits can make several waits in a row time out.
@@ -22,7 +25,7 @@ const TIMEOUT_BURST: u32 = 4;
 /// How many waits in a row a suspect gets before the next suspect has its turn.
 const WAITS_PER_TURN: u32 = 4;
 
-/// How many suspects a retry tries without a wait. Each costs a lock timeout of 1 ms.
+/// How many suspects a retry tries without a wait, unless a suspect has just succeeded. Each costs a lock timeout of 1 ms.
 const MAX_PROBED_SUSPECTS: usize = 8;
 
 /// For how long a key's history outlives its jobs, because callers retry with new jobs.
@@ -54,17 +57,21 @@ pub(super) struct Turns {
     histories: HashMap<Option<KeyId>, History>,
     /// When the suspects have their whole budget again.
     refilled_at: Instant,
+    /// How many suspects the next retry tries. While suspects succeed, the others are probably not stuck either:
+    /// slow commits block many keys briefly, and those would arrive faster than a few probes can clear them.
+    probes: usize,
 }
 
 impl Turns {
     pub(super) fn new(now: Instant) -> Self {
-        Self { histories: HashMap::default(), refilled_at: now }
+        Self { histories: HashMap::default(), refilled_at: now, probes: MAX_PROBED_SUSPECTS }
     }
 
-    /// Chooses the keys to retry: the busy keys, the awaited key, and the first few suspects.
+    /// Chooses the keys to retry: the busy keys, the awaited key, and the first suspects.
     pub(super) fn next_retry(&mut self, blocked: &VecDeque<Job>, now: Instant) -> Retry {
         self.histories.retain(|_, history| now < history.blocked_at + HISTORY_TTL);
         let (mut keys, mut suspects) = (Vec::new(), 0);
+        let probes = std::mem::replace(&mut self.probes, MAX_PROBED_SUSPECTS);
         let mut needs_slot = HashMap::default();
         for job in blocked {
             let key = job.operation.key_id;
@@ -77,7 +84,7 @@ impl Turns {
             });
             history.blocked_at = now;
             let is_busy = history.is_busy(now);
-            if (is_busy || suspects < MAX_PROBED_SUSPECTS) && !keys.contains(&key) {
+            if (is_busy || suspects < probes) && !keys.contains(&key) {
                 keys.push(key);
                 suspects += usize::from(!is_busy);
             }
@@ -118,6 +125,9 @@ impl Turns {
     /// Records that a retry has run an operation for the key.
     pub(super) fn on_success(&mut self, key: Option<KeyId>, now: Instant) {
         if let Some(history) = self.histories.get_mut(&key) {
+            if !history.is_busy(now) {
+                self.probes = MAX_BATCH_LEN;
+            }
             *history = History { since: now, has_succeeded: true, timeouts: 0, ..*history };
         }
     }
@@ -193,6 +203,20 @@ mod tests {
         let [a, b] = [2, 4].map(|at| jobs[at].operation.key_id);
         assert_eq!([(); 8].map(|()| time_out(&mut turns, &jobs, &mut now)), [a, b, a, b, a, b, a, b]);
         assert!((0..100).filter_map(|_| time_out(&mut turns, &jobs, &mut now)).count() < 30);
+    }
+
+    /// With slow commits, each batch meets dozens of keys that another process is just committing.
+    #[test]
+    fn a_retry_tries_a_whole_batch_of_suspects_only_while_suspects_succeed() {
+        let now = Instant::now();
+        let (mut turns, jobs) = (Turns::new(now), stuck_jobs(100, now));
+        let key = turns.next_retry(&jobs, now).keys[0];
+        turns.on_success(key, now);
+        assert!(turns.next_retry(&jobs, now).keys.len() >= 64);
+
+        // The key is busy by now, so its next success says nothing about the suspects.
+        turns.on_success(key, now);
+        assert!(turns.next_retry(&jobs, now).keys.len() <= MAX_PROBED_SUSPECTS + 2);
     }
 
     #[test]
