@@ -21,6 +21,7 @@ mod password_callback;
 mod password_file;
 mod poolers;
 mod refusals;
+mod rotating_roles;
 mod schema;
 mod tls;
 mod trials;

@@ -9,7 +9,7 @@ use tokio::{
 };
 use tokio_postgres::{
     Error,
-    error::{DbError, Severity},
+    error::{DbError, Severity, SqlState},
 };
 
 use super::{schema, url::Host};
@@ -52,6 +52,17 @@ pub(super) fn of_statement(error: Error) -> (StoreError, Recovery) {
             (StoreError::new(Refused, detail), Recovery::None)
         }
         _ => (described(kind_of(db)).after_unknown_outcome(), Recovery::None),
+    }
+}
+
+/// Like [`of_statement`], for a batch whose login came from the password callback.
+///
+/// Vault drops an expired role without ending its sessions, so a missing privilege counts as a broken connection, and
+/// the batch is resent after a new login. If a grant is really missing, that login reports it.
+pub(super) fn of_batch_with_callback(error: Error) -> (StoreError, Recovery) {
+    match error.as_db_error().filter(|db| *db.code() == SqlState::INSUFFICIENT_PRIVILEGE) {
+        Some(db) => (StoreError::new(Disconnected, describe(db)), Recovery::Reconnect),
+        None => of_statement(error),
     }
 }
 

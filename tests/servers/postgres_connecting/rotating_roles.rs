@@ -1,0 +1,110 @@
+//! Dynamic roles, as Vault has them: an expired role loses its privileges, but its sessions stay open.
+
+use std::{
+    convert::Infallible,
+    future::ready,
+    sync::{Arc, Mutex},
+    time::Instant,
+};
+
+use distlock::{LockManager, PostgresLogin, StoreErrorKind};
+use test_support::{PgBouncer, PostgresServer, eventually};
+
+use super::{SOON, assert_mentions, assert_works, kind, patient, trusting_server};
+
+struct Vault {
+    role: &'static str,
+    logins: usize,
+}
+
+async fn server_with_roles() -> PostgresServer {
+    let server = trusting_server(&[]);
+    let roles = "CREATE ROLE app; ALTER DATABASE postgres OWNER TO app;
+        CREATE ROLE v1 LOGIN IN ROLE app; CREATE ROLE v2 LOGIN IN ROLE app";
+    server.execute(roles).await;
+    server
+}
+
+async fn connect_as_v1(url: &str) -> (LockManager, Arc<Mutex<Vault>>) {
+    let vault = Arc::new(Mutex::new(Vault { role: "v1", logins: 0 }));
+    let shared = Arc::clone(&vault);
+    let builder = patient(url).password_callback(move || {
+        let mut vault = shared.lock().unwrap();
+        vault.logins += 1;
+        ready(Ok::<_, Infallible>(PostgresLogin::new("unused").username(vault.role)))
+    });
+    (builder.connect().await.unwrap(), vault)
+}
+
+/// Revokes the first role before an acquire, and the second before a renewal.
+async fn assert_survives_rotations(server: &PostgresServer, url: &str) {
+    let (locks, vault) = connect_as_v1(url).await;
+    let held = locks.lock("held").acquire().await.unwrap();
+
+    vault.lock().unwrap().role = "v2";
+    server.execute("DROP ROLE v1").await;
+    assert_works(&locks).await;
+    held.renew().await.unwrap();
+
+    vault.lock().unwrap().role = "v3";
+    server.execute("CREATE ROLE v3 LOGIN IN ROLE app; REVOKE app FROM v2").await;
+    held.renew().await.unwrap();
+    held.release().await.unwrap();
+    assert_eq!(vault.lock().unwrap().logins, 3);
+}
+
+#[tokio::test]
+async fn a_dropped_or_revoked_role_costs_no_call_and_no_lease() {
+    let server = server_with_roles().await;
+    assert_survives_rotations(&server, &server.url()).await;
+}
+
+#[tokio::test]
+async fn a_dropped_or_revoked_role_costs_no_call_and_no_lease_through_pgbouncer() {
+    let server = server_with_roles().await;
+    // The usual pool logs in as one fixed role. This one has server connections for each client's role.
+    let users = server.socket_directory().join("users.txt");
+    std::fs::write(&users, "\"v1\" \"\"\n\"v2\" \"\"\n\"v3\" \"\"\n").unwrap();
+    let settings = format!(
+        "auth_type = trust\nauth_file = {}\n[databases]\nroles = host=127.0.0.1 port={} dbname=postgres",
+        users.display(),
+        server.port()
+    );
+    let pooler = PgBouncer::start_with(&server, 2, &settings);
+    assert_survives_rotations(&server, &format!("postgres://v1@127.0.0.1:{}/roles", pooler.port())).await;
+}
+
+#[tokio::test]
+async fn a_grant_that_is_really_missing_is_named_and_logins_back_off() {
+    let server = server_with_roles().await;
+    let (locks, vault) = connect_as_v1(&server.url()).await;
+    let held = locks.lock("held").acquire().await.unwrap();
+    server.execute("REVOKE app FROM v1").await;
+
+    let began = Instant::now();
+    while vault.lock().unwrap().logins < 12 {
+        let error = locks.lock("next").acquire().await.unwrap_err();
+        assert_mentions(&error, "GRANT USAGE ON SCHEMA distlock TO v1");
+        assert_eq!(kind(&error), StoreErrorKind::Refused);
+    }
+    // The delays double up to a second, and jitter at most halves them. A busy host can only add to that.
+    assert!(began.elapsed().as_secs() >= 2);
+
+    server.execute("GRANT app TO v1").await;
+    eventually(SOON, async || held.renew().await.is_ok()).await;
+}
+
+#[tokio::test]
+async fn a_role_that_may_not_notify_keeps_its_login() {
+    let server = server_with_roles().await;
+    server.execute("REVOKE EXECUTE ON FUNCTION pg_notify FROM PUBLIC").await;
+    let ((locks, vault), (other, _)) =
+        (connect_as_v1(&server.url()).await, connect_as_v1(&server.url()).await);
+    let held = locks.lock("k").acquire().await.unwrap();
+    let waiter = tokio::spawn(other.lock("k").wait(SOON).run(async {}));
+    eventually(SOON, || server.value("SELECT EXISTS (SELECT FROM distlock.waiters)")).await;
+    held.release().await.unwrap();
+    waiter.await.unwrap().unwrap();
+    assert_works(&locks).await;
+    assert_eq!(vault.lock().unwrap().logins, 1);
+}
