@@ -116,7 +116,8 @@ impl LockManager {
 
     /// Checks whether each server is configured correctly for locks, and returns a report.
     ///
-    /// Use this for a health check, or a tool like `distlock doctor`. It changes nothing on the servers.
+    /// Use this at startup, or in a tool like `distlock doctor`. It changes nothing on the servers, but sends many
+    /// commands, so call [`inspect`](Self::inspect) for a health check.
     ///
     /// The report covers everything that [`connect`](Self::connect) rejects or warns about, the checks that
     /// passed, and the differences between the servers' clocks. An unreachable server or a check without a
@@ -140,7 +141,7 @@ impl LockManager {
     /// }
     /// # Ok(()) }
     /// ```
-    #[doc(alias("doctor", "health check"))]
+    #[doc(alias = "doctor")]
     pub async fn diagnose(&self) -> Diagnosis {
         self.state().store.diagnose().await
     }

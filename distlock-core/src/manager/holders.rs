@@ -15,6 +15,8 @@ use crate::{
 impl LockManager {
     /// Returns the current holder of a key, or `None` if the key is free.
     ///
+    /// This reads one key and takes no lock, so you can also poll it as a health check.
+    ///
     /// For a semaphore, this returns the holder of permit 0. Use [`inspect_all`](Self::inspect_all) to get
     /// every holder. For a free key with a completion record, it returns a holder of kind
     /// [`Done`](crate::HolderKind::Done).
@@ -48,7 +50,7 @@ impl LockManager {
     /// # let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     /// # runtime.block_on(example()).unwrap();
     /// ```
-    #[doc(alias("who", "is_locked"))]
+    #[doc(alias("who", "is_locked", "health check"))]
     pub async fn inspect(&self, key: impl AsRef<str>) -> Result<Option<Holder>, LockError> {
         let key = self.key(key.as_ref())?;
         let response = send_with_retries(|| self.state().store.inspect(&key)).await;

@@ -8,7 +8,7 @@ use crate::types::error::{StoreError, StoreErrorKind};
 /// [`LockManager::diagnose`](crate::LockManager::diagnose).
 ///
 /// Its `Display` output has one line per check, which suits a command such as `doctor`.
-#[doc(alias = "doctor", alias = "health check")]
+#[doc(alias = "doctor")]
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Diagnosis {
