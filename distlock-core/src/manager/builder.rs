@@ -85,8 +85,24 @@ impl LockManager {
     /// Percent-encode reserved characters in user names, passwords and parameter values. To avoid encoding a
     /// password, pass it to [`password`](LockManagerBuilder::password) instead.
     ///
-    /// Stray text that could change the name of the locks is an error: a comment, a second `?`, parameters without
-    /// a `?`, and whitespace or quotes around the namespace. Percent-encode such a character if it is intended.
+    /// # Stray text in a URL
+    /// A shell removes comments and quotes from an env file, but systemd's `EnvironmentFile` and
+    /// `docker --env-file` keep some of them. A service and a cron job could then read different namespaces or
+    /// directories from one file, and both hold a lock. So on every store, the URLs below fail with
+    /// [`LockError::Config`]. Remove the stray text, or percent-encode it if it is part of the name:
+    ///
+    /// | Stray text | Example | If intended |
+    /// | --- | --- | --- |
+    /// | A comment, which is whitespace and `#` | `file:///srv/locks # shared` | `%23` for `#` |
+    /// | Any `#` in the namespace | `?namespace=shop#prod` | `%23` |
+    /// | A second `?` | `?namespace=shop?ttl=10s` | `%3F` |
+    /// | Parameters without a `?` | `file:///srv/locks&ttl=10s` | `%26` for `&` |
+    /// | Another separator than `&` after the namespace | `?namespace=shop;ttl=10s` | `%3D` for `=` |
+    /// | Quotes around the URL or the namespace | `?namespace="shop"` | `%22`, `%27` |
+    /// | Whitespace around the namespace, or between a directory and its `?` | `?namespace=shop`, with a Windows line ending | `%0D`, `%0A`, `%20` |
+    ///
+    /// Other whitespace around the URL is ignored. A path can contain `#`, as in `/srv/c#/locks` or
+    /// `/builds/job #12/locks`, and so can a PostgreSQL password. A Redis URL always needs `%23`.
     ///
     /// # Errors
     /// - [`LockError::Config`] if the URL is invalid. The message never shows the password.
