@@ -1,41 +1,7 @@
-//! The distlock manual. This module only exists in the documentation.
-//!
-//! # Writing your code
-//! - [`tutorial`]: from one process to two, then a server and an axum service
-//! - [`installing`]: Cargo features, and the supported versions of other crates
-//! - [`features`]: what each argument is for, and what to write for each use case
-//! - [`using`]: the manager, keys, `ttl` and `wait`, errors, and graceful shutdown
-//! - [`locks`]: semaphores, read-write locks, several keys, nested calls, spawned tasks and HTTP handlers
-//! - [`jobs`]: run-once jobs, cron, leader election and database migrations
-//! - [`idempotency`]: idempotency keys, payments, webhooks and single-flight caches
-//! - [`fencing`]: rejecting stale writes
-//! - [`testing`]: testing locked functions, with or without a server
-//! - [`migrating`]: replacing a hand-written `SET NX` lock, a PostgreSQL advisory lock, or another library
-//! - [`comparison`]: the features of distlock and of other libraries
-//!
-//! # Stores
-//! - [`redis`]: server settings, URLs, TLS, ACLs and managed Redis
-//! - [`redis_failover`]: high availability with Sentinel, Cluster or Redlock
-//! - [`postgres`]: locks in PostgreSQL, preventing stale writes, and exactly once
-//! - [`postgres_operations`]: URLs, TLS, connection poolers, the schema, load and backups
-//! - [`file`](mod@file): locks between the processes of one machine, without a server
-//!
-//! # In production
-//! - [`monitoring`]: log events, metrics, alerts and force unlock
-//! - [`troubleshooting`]: symptoms and error messages, with their causes
-//! - [`guarantees`]: what distlock guarantees, under which conditions, and what a crash does
-//! - [`waiting`]: the order of waiters, and what can delay them
-//! - [`platforms`]: what has run where, and what differs on macOS and Windows
-//!
-//! # More pages
-//! These files are in the repository:
-//!
-//! - `README.md`: how to install distlock
-//! - `examples/README.md`: complete programs, starting with web handlers
-//! - `CHANGELOG.md`: what is in each release
-//! - `DESIGN.md`: how distlock works, and what it stores on the server
-//! - `distlock-cli/README.md`: the `distlock` command-line tool
-//! - `docs/benchmarks.md`: latency, throughput and memory, compared with other libraries
+// This module only exists in the documentation. The index's links are replaced in the same way as those of a `page!`.
+#![doc = include_str!("index-links.md")]
+#![doc = ""]
+#![doc = include_str!("../docs/README.md")]
 
 /// Turns a page into a module, and points its links at the other modules.
 ///
@@ -105,15 +71,17 @@ page!(monitoring, "../docs/monitoring.md");
 page!(troubleshooting, "../docs/troubleshooting.md");
 page!(guarantees, "../docs/guarantees.md");
 page!(waiting, "../docs/waiting.md");
-page!(platforms, "../docs/platforms.md");
 page!(fencing, "../docs/fencing.md");
 page!(installing, "../docs/installing.md");
-page!(features, "../docs/features.md");
-page!(comparison, "../docs/comparison.md");
+page!(benchmarks, "../docs/benchmarks.md");
 
 // The hidden names below keep existing links working.
 #[doc(hidden)]
-pub use self::{monitoring as operations, redis as servers};
+pub use self::{installing as platforms, migrating as comparison, monitoring as operations, redis as servers};
+
+/// The table of features is in [the index](crate::guide#choosing-a-feature).
+#[doc(hidden)]
+pub mod features {}
 
 /// The recipes are in [`locks`], [`jobs`] and [`idempotency`].
 #[doc(hidden)]
@@ -123,11 +91,7 @@ pub mod recipes {}
 #[doc(hidden)]
 pub mod upgrading {}
 
-/// Compiles the code blocks of the pages that are not modules.
+/// Compiles the code blocks of the design page, which is not a module.
 #[cfg(doctest)]
-mod compiled {
-    #[doc = include_str!("../DESIGN.md")]
-    struct Design;
-    #[doc = include_str!("../docs/benchmarks.md")]
-    struct Benchmarks;
-}
+#[doc = include_str!("../DESIGN.md")]
+struct Design;

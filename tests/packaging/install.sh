@@ -130,4 +130,4 @@ grep -F 'due to 1 previous error' "$scratch/errors"
 
 # The manual enables features without repeating the URL, so Cargo has to keep the source that the README gave it.
 commands=$(grep -h '^cargo add .*distlock' "$repository"/docs/*.md)
-bash -euxc "$commands"
+bash -euxc "${commands//"<the repository's URL>"/file://$snapshot}"

@@ -9,8 +9,7 @@ use std::{
 use crate::{INDEX, manual, none, root, text};
 
 /// The pages outside the manual whose links are checked.
-const OTHER_PAGES: [&str; 10] = [
-    INDEX,
+const OTHER_PAGES: [&str; 9] = [
     "examples/README.md",
     "README.md",
     "CHANGELOG.md",
@@ -25,8 +24,8 @@ const OTHER_PAGES: [&str; 10] = [
 /// The definitions that replace those of the pages in rustdoc.
 const RUSTDOC_LINKS: &str = "src/guide-links.md";
 
-/// The only page of `docs/` that is not a module of `distlock::guide`.
-const NO_MODULE: &str = "docs/benchmarks.md";
+/// The definitions that replace those of the index in rustdoc.
+const RUSTDOC_INDEX_LINKS: &str = "src/index-links.md";
 
 /// Returns the lines of a page that are not in code blocks, with their numbers.
 fn prose(page: &str) -> impl Iterator<Item = (usize, &str)> {
@@ -56,7 +55,9 @@ fn definition(line: &str) -> Option<(&str, &str)> {
 fn target_on_github(label: &str) -> String {
     let (page, anchor) = split_label(label);
     match page {
+        "attribute" => format!("../distlock-macros/attribute.md{anchor}"),
         "cli" => format!("../distlock-cli/README.md{anchor}"),
+        "examples" => format!("../examples/README.md{anchor}"),
         _ if page == page.to_uppercase() => format!("../{page}.md{anchor}"),
         _ => format!("{page}.md{anchor}"),
     }
@@ -65,8 +66,11 @@ fn target_on_github(label: &str) -> String {
 /// Returns the target of a label in rustdoc.
 fn target_in_rustdoc(label: &str) -> String {
     let (page, anchor) = split_label(label);
+    if page == "attribute" {
+        return format!("macro@crate::distributed_lock{anchor}");
+    }
     let file = format!("docs/{page}.md");
-    if [NO_MODULE, INDEX].contains(&file.as_str()) || !root().join(file).exists() {
+    if file == INDEX || !root().join(file).exists() {
         return "crate::guide#more-pages".to_owned();
     }
     // `file` is also the name of a macro.
@@ -93,7 +97,7 @@ fn labels(line: &str) -> impl Iterator<Item = &str> {
 
 #[test]
 fn every_link_leads_to_a_file_and_a_section() {
-    let others = OTHER_PAGES.map(|page| (page.to_owned(), text(page)));
+    let others = OTHER_PAGES.into_iter().chain([INDEX]).map(|page| (page.to_owned(), text(page)));
     let pages: BTreeMap<_, _> = manual().into_iter().chain(others).collect();
     let mut complaints = Vec::new();
     for (file, page) in &pages {
@@ -150,11 +154,13 @@ fn every_label_is_defined_for_github_and_for_rustdoc() {
     for (file, page) in manual() {
         let labels = used_labels(&page);
         complaints.extend(changes(&file, &labels, target_on_github));
-        if file != NO_MODULE {
-            in_rustdoc.extend(labels);
-        }
+        in_rustdoc.extend(labels);
     }
     complaints.extend(changes(RUSTDOC_LINKS, &in_rustdoc, target_in_rustdoc));
+
+    let in_index = used_labels(&text(INDEX));
+    complaints.extend(changes(INDEX, &in_index, target_on_github));
+    complaints.extend(changes(RUSTDOC_INDEX_LINKS, &in_index, target_in_rustdoc));
     none(complaints);
 }
 
@@ -167,16 +173,18 @@ fn every_link_in_the_built_guide_leads_to_a_section() {
     let read = |file: &PathBuf| {
         fs::read_to_string(file).unwrap_or_else(|error| panic!("{}: {error}", file.display()))
     };
-    let modules = manual().into_keys().filter(|file| file != NO_MODULE);
-    let modules = modules.map(|file| file.replace("docs/", "guide/").replace(".md", "").replace('-', "_"));
+    let pages = manual().into_keys();
+    let modules = pages.map(|file| file.replace("docs/", "guide/").replace(".md", "").replace('-', "_"));
 
     let (mut checked, mut complaints) = (0, Vec::new());
-    for module in modules.chain([String::new()]) {
+    for module in modules.chain([String::new(), "guide".to_owned()]) {
         let file = folder.join(&module).join("index.html");
         for link in read(&file).split("href=\"").skip(1).filter_map(|rest| rest.split('"').next()) {
             let (path, anchor) = link.split_once('#').unwrap_or((link, ""));
-            if link.contains("://") || anchor.is_empty() || !(path.is_empty() || path.ends_with("index.html"))
-            {
+            let is_page = path.is_empty()
+                || path.ends_with("index.html")
+                || path.ends_with("attr.distributed_lock.html");
+            if link.contains("://") || anchor.is_empty() || !is_page {
                 continue;
             }
             let target = if path.is_empty() { file.clone() } else { folder.join(&module).join(path) };

@@ -19,7 +19,7 @@ fn the_index_of_examples_names_every_example() {
 fn the_index_names_every_page_and_its_code_is_compiled() {
     let (index, guide) = (text(INDEX), text("src/guide.rs"));
     for (file, page) in manual() {
-        let link = file.replace("docs/", "](");
+        let link = file.replace("docs/", "][");
         assert!(index.contains(&link), "{INDEX}: name {file} in a table of pages");
         assert!(guide.contains(&format!("\"../{file}\"")), "src/guide.rs: include {file}");
         // `tests/drivers` compiles these blocks, with crates that the doctests do not have.
@@ -33,7 +33,7 @@ fn the_index_names_every_page_and_its_code_is_compiled() {
 /// A type of another crate binds the major version of ours to that crate's.
 #[test]
 fn every_foreign_type_in_the_public_interface_is_justified() {
-    let (listing, contributing) = (text("tests/tidy/public-api.txt"), text("CONTRIBUTING.md"));
+    let (listing, reasons) = (text("tests/tidy/public-api.txt"), text("tests/tidy/foreign-types.md"));
     let paths =
         listing.split(|c: char| !c.is_alphanumeric() && !"_:".contains(c)).map(|path| path.trim_matches(':'));
     let is_foreign = |path: &&str| {
@@ -50,7 +50,10 @@ fn every_foreign_type_in_the_public_interface_is_justified() {
         ];
         path.split_once("::").is_some_and(|(first, _)| first == first.to_lowercase() && !own.contains(&first))
     };
-    none(paths.filter(is_foreign).filter(|path| !contributing.contains(&format!("`{path}`"))).map(|path| {
-        format!("CONTRIBUTING.md, `Foreign types in the public interface`: say why {path} is worth it")
-    }));
+    none(
+        paths
+            .filter(is_foreign)
+            .filter(|path| !reasons.contains(&format!("`{path}`")))
+            .map(|path| format!("tests/tidy/foreign-types.md: say why {path} is worth it")),
+    );
 }

@@ -45,7 +45,7 @@ fn files(folder: &str, ending: &str) -> BTreeMap<String, String> {
     found
 }
 
-/// The manual's index, which is only for people who read the files. `distlock::guide` has its own.
+/// The manual's index, which is also the documentation of `distlock::guide`.
 const INDEX: &str = "docs/README.md";
 
 /// The pages of `docs/`, without the index and without symbolic links to them.
