@@ -58,14 +58,17 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(not(feature = "redis"), allow(dead_code, reason = "much serves only the stores on servers"))]
 
+// rustdoc lists methods in the order of their modules, so those with the main methods come first.
+mod request;
+
+mod manager;
+
 mod acquire;
 mod election;
 mod engine;
 mod guard;
-mod manager;
 #[cfg(feature = "replay")]
 mod replay;
-mod request;
 mod runtime;
 mod store;
 mod telemetry;
