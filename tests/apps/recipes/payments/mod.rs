@@ -1,6 +1,6 @@
-//! The payment recipe, with a real PostgreSQL server and a provider that is reached over HTTP.
+//! The `outbox_payments` example, with a real PostgreSQL server and a provider that is reached over HTTP.
 
-// The page's code, verbatim. `include!` keeps its items private and its layout unchanged.
-include!("recipe.rs");
-
+#[allow(dead_code, reason = "only the example's own binary calls `main`")]
+#[path = "../../../../examples/outbox_payments.rs"]
+mod example;
 mod tests;

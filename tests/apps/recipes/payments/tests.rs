@@ -16,7 +16,7 @@ use sqlx::PgPool;
 use test_support::{PostgresServer, eventually};
 use tokio::{net::TcpListener, sync::RwLock};
 
-use super::{App, Customer, TABLES, start};
+use super::example::{App, Customer, TABLES, start};
 
 const SOON: Duration = Duration::from_secs(30);
 const DECLINED_CENTS: u32 = 13;
@@ -118,9 +118,15 @@ impl Service {
 
 #[test]
 fn the_page_shows_the_tested_code() {
-    let block = format!("```rust\n{}```\n", include_str!("recipe.rs"));
+    let example = include_str!("../../../../examples/outbox_payments.rs");
+    let (_, rest) = example.split_once("\n#[distributed_lock(").unwrap();
+    let (pay, _) = rest.split_once("\n}\n").unwrap();
+    assert!(pay.contains("async fn pay("), "{pay}");
     let page = include_str!("../../../../docs/idempotency.md");
-    assert!(page.contains(&block), "docs/idempotency.md and tests/apps/recipes/payments/recipe.rs differ");
+    assert!(
+        page.contains(&format!("\n\n#[distributed_lock({pay}\n}}\n")),
+        "docs/idempotency.md lacks:\n{pay}"
+    );
 }
 
 #[tokio::test]
