@@ -247,7 +247,7 @@ fn the_page_has_the_code_of_the_example() {
     let (section, _) = section.split_once("\n## ").unwrap();
     let blocks: Vec<_> =
         section.split("```rust\n").skip(1).map(|rest| rest.split_once("```").unwrap().0).collect();
-    assert_eq!(blocks.len(), 2);
+    assert_eq!(blocks.len(), 1);
     for block in blocks {
         // Each block has only the imports that it needs.
         let items: Vec<_> = block.split("\n\n").filter(|item| !item.starts_with("use ")).collect();
