@@ -1,8 +1,7 @@
-//! The bare queue: a yardstick for waiting. Its waiters get a key in the order in which they came, each by a
-//! message.
+//! The bare queue: a baseline for waiting. Waiters get a key in FIFO order, each through a message.
 //!
-//! It has what no lock can do without that serves its waiters in their order, and nothing for safety: a holder
-//! or a waiter that has died keeps its key for ever.
+//! It does the minimum that any fair lock needs, and nothing for safety: a dead holder or waiter keeps its key
+//! forever.
 
 use std::{
     collections::HashMap,
@@ -15,12 +14,12 @@ use redis::{
 };
 use tokio::sync::oneshot;
 
-/// Joins the queue of a key. Who is the first in it holds the key, and is answered 1.
+/// Joins the queue of a key. The first entry holds the key, and gets the reply 1.
 ///
 /// The command alone would do, and save the server 3 us. A lock cannot save them: it has to look at the holder
 /// before it writes.
 const TAKE: &str = "return redis.call('RPUSH', KEYS[1], ARGV[1])";
-/// Leaves the queue, and tells the next, an entry of `channel owner`.
+/// Leaves the queue, and notifies the next entry, which has the form `channel owner`.
 const RELEASE: &str = "\
     redis.call('LPOP', KEYS[1]) \
     local next = redis.call('LINDEX', KEYS[1], 0) \
@@ -50,7 +49,7 @@ impl BareQueue {
     pub async fn connect(url: &str) -> RedisResult<Self> {
         let waiters = Arc::new(Mutex::new(Waiters::default()));
         let woken = Arc::clone(&waiters);
-        // An entry would stay in the queue after an answer that was not waited for.
+        // An entry would stay in the queue if its request timed out.
         let config = AsyncConnectionConfig::new().set_response_timeout(None);
         let config = config.set_push_sender(move |push| wake(&woken, &push));
         let client = redis::Client::open(format!("{url}?protocol=resp3"))?;
@@ -70,7 +69,7 @@ impl BareQueue {
     /// Waits until the key is the caller's.
     pub async fn take(&self, key: &str) -> RedisResult<()> {
         let (waker, woken) = oneshot::channel();
-        // Before the command is sent, since the message may be read before this task sees the answer.
+        // Before the command is sent, since the message may be read before this task sees the reply.
         let owner = {
             let mut waiters = self.waiters.lock().unwrap_or_else(PoisonError::into_inner);
             waiters.latest += 1;

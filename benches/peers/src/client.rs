@@ -21,10 +21,10 @@ pub enum Client {
     /// Written by hand with redis-rs: `SET NX` and a compare-and-delete. It does not wait.
     Plain(MultiplexedConnection, Arc<redis::Script>),
     /// Written by hand with redis-rs: an element is popped from a list and pushed back, on a connection for
-    /// each task. It is a yardstick and not a lock, because the element of a holder that has died is never
+    /// each task. It is a baseline and not a lock, because the element of a holder that has died is never
     /// pushed back.
     List(redis::Client),
-    /// A queue on the server, without any safety: a yardstick for locks that many wait for.
+    /// A queue on the server, without any safety: a baseline for contended locks.
     Queue(Arc<BareQueue>),
     Distlock(LockManager),
     DistlockInBackground(LockManager),

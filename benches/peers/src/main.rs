@@ -1,5 +1,5 @@
-//! Measures the Redis figures of docs/benchmarks.md, on servers that this program starts. benches/README.md
-//! lists the arguments.
+//! Measures the Redis figures of docs/benchmarks.md, on servers that this program starts. That page has the
+//! arguments for each table.
 //!
 //! ```sh
 //! cargo run --release --manifest-path benches/peers/Cargo.toml -- all 5

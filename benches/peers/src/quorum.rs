@@ -26,7 +26,7 @@ const REPETITIONS: usize = 5;
 /// A library and its settings, on all servers.
 #[derive(Clone)]
 enum Quorum {
-    /// Written by hand with redis-rs: asks all servers at once, and waits until a majority has said yes.
+    /// Written by hand with redis-rs: sends to all servers at once, and waits until a majority has accepted.
     Plain(Vec<MultiplexedConnection>, Arc<redis::Script>),
     Distlock(LockManager, bool),
     Rslock(Arc<rslock::LockManager>),
@@ -93,7 +93,7 @@ impl Quorum {
     }
 }
 
-/// Waits until a majority has said yes. The remaining futures run on in the background: redis-rs does not
+/// Waits until a majority has accepted. The remaining futures continue in the background: redis-rs does not
 /// send the command of a future that is dropped, so releases would be lost, and nearly every cycle would find
 /// its key taken.
 async fn majority<T: Send + 'static, F: Future<Output = redis::RedisResult<T>> + Send + 'static>(

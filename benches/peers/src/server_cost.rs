@@ -1,5 +1,23 @@
 //! Counts the server's instructions for each kind of lock with valgrind, and the scripts of a backlog of readers
 //! and writers. The counts are the same on a busy machine.
+//!
+//! This table has Redis 7.0.15's instructions for one acquire and release, relative to a plain lock, which takes
+//! 34,000. Lower is better. Where other calls hold permits, a random one of them leaves in each cycle. Among
+//! readers, the oldest leaves.
+//!
+//! | case | instructions |
+//! | --- | --- |
+//! | An idle semaphore of 5 | 1.39 |
+//! | An idle semaphore of 64 | 1.39 |
+//! | 64 permits, half in use | 2.91 |
+//! | 10,000 permits, no holders | 3.56 |
+//! | 10,000 permits, 9,000 holders | 5.97 |
+//! | A reader, alone | 4.32 |
+//! | A reader beside 1 other | 4.38 |
+//! | The same beside 100 | 5.80 |
+//! | The same beside 1,000 | 4.33 |
+//!
+//! In a backlog of 600 calls, of which a tenth are writers, the server runs 2.9 scripts per call.
 
 use std::{
     collections::VecDeque,
