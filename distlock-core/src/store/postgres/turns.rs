@@ -4,6 +4,9 @@
 //! starves. But a wait for a *stuck* key, whose slot is held by a commit that hangs, delays all other keys in vain. Both
 //! get the same reply from the server, so a key only counts as busy while its retries keep succeeding. All other
 //! blocked keys are *suspects*. They share one budget, so any number of them takes only a part of the connection's time.
+//!
+//! A wait ends at the lock timeout of 100 ms in `schema/batches.sql`, and the next retry joins the slot's queue at the
+//! back. So if the commits ahead of a retry take longer than that in total, the managers get their turns at random.
 
 use std::{cmp::Reverse, collections::VecDeque, time::Duration};
 
