@@ -17,7 +17,7 @@ pub use store::{StoreError, StoreErrorKind};
 ///
 /// Every variant includes the key, without the manager's namespace. Neither the error nor its sources ever
 /// show a password or an owner token, the secret that proves who holds a lock.
-/// `distlock::guide::troubleshooting` explains how to diagnose each error.
+/// `distlock::guide::troubleshooting` lists the messages, and the symptoms that come without an error.
 ///
 /// # HTTP and gRPC responses
 /// With the `axum`, `actix-web` or `tonic` feature, you can return a `LockError` from a handler. The HTTP
@@ -63,7 +63,13 @@ pub enum LockError {
     /// Another caller holds the key, and did not release it within `wait`.
     ///
     /// This is normal, and usually means that the work is running elsewhere. Retry later, set a longer
-    /// [`wait`](crate::LockRequest::wait), or tell your client that the work is in progress.
+    /// [`wait`](crate::LockRequest::wait), use a more specific key, or tell your client that the work is in
+    /// progress.
+    ///
+    /// A call without `wait` also gets this error if the key is reserved for an earlier waiter in the same
+    /// runtime, or in any process on PostgreSQL and with `file://`. If the message says "held by readers",
+    /// calls with `shared` hold the key. A reader can get this error too, for example while a writer is
+    /// waiting.
     ///
     /// A call whose [`permits`](crate::LockRequest::permits) is 0 also returns this error, without waiting.
     #[non_exhaustive]
@@ -89,6 +95,10 @@ pub enum LockError {
     ///
     /// This is normal, and usually means that another instance ran the job or that a client repeated a
     /// request. Calls without `once` can still lock the key.
+    ///
+    /// With `replay`, you only get this error if the stored result cannot be returned. The message then gives
+    /// the reason: for example, the result was too large to store, it no longer deserialises, or a deployment
+    /// has changed the fingerprint. `distlock::guide::idempotency` explains what to do.
     #[non_exhaustive]
     AlreadyDone {
         /// The key.
@@ -128,13 +138,18 @@ pub enum LockError {
         /// Why the lease was lost.
         reason: LostReason,
         /// Why the last renewal failed, if the lease [expired](LostReason::Expired) because renewals failed.
+        ///
+        /// The same error is at the end of the message, in
+        /// [`renewal_error`](crate::LockGuard::renewal_error), and in the `error` field of the `lock lost`
+        /// event.
         cause: Option<Box<StoreError>>,
     },
 
     /// The store was unreachable, timed out, rejected the command, or sent an invalid response.
     ///
-    /// Whether the key is free is unknown. Usually the server is down or unreachable from this host. Use
-    /// [`StoreError::kind`] or [`StoreError::is_transient`] to decide whether to retry.
+    /// The locked function did not start, and whether the key is free is unknown. Usually the server is down
+    /// or unreachable from this host. Use [`StoreError::kind`] or [`StoreError::is_transient`] to decide
+    /// whether to retry.
     #[non_exhaustive]
     Store {
         /// The key. Empty if the operation had no key, as in
@@ -429,7 +444,8 @@ pub enum LostReason {
     /// The lease expired before a renewal succeeded.
     ///
     /// Usually the server was unreachable for most of the TTL, the process was stalled, or renewal is off and
-    /// the work took longer than the TTL. Raise the TTL, or turn renewal on.
+    /// the work took longer than the TTL. Choose a TTL well above the outages that you expect, or turn
+    /// renewal on.
     ///
     /// With the in-memory store, a custom store or a custom connection, a task that blocks its thread also
     /// delays renewals. Move blocking work to `spawn_blocking`.
@@ -440,6 +456,8 @@ pub enum LostReason {
     /// Usually someone deleted the key, the process was paused for longer than the TTL, or the server lost
     /// data in a failover, an eviction or a restart without persistence. Find out which, because mutual
     /// exclusion depends on the server keeping its keys.
+    ///
+    /// If every lock is lost at its first renewal, the Redis host name may have moved to another server.
     #[error("the key was deleted or taken over on the server")]
     NotOwner,
     /// The lock reached its [`max_hold`](crate::LockRequest::max_hold) limit.
@@ -452,6 +470,8 @@ pub enum LostReason {
     ///
     /// Usually the program is exiting. To let running work finish first, call
     /// [`drain`](crate::LockManager::drain) instead of [`shutdown`](crate::LockManager::shutdown).
+    ///
+    /// In a test, check that you are not sharing a guard between two runtimes.
     ///
     /// A guard that a forked child has inherited also reports this reason, because that runtime stays in the parent.
     #[error("the lock manager or its runtime was shut down")]

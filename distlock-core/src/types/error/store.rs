@@ -120,24 +120,42 @@ pub enum StoreErrorKind {
     /// Connecting to the server failed. The command was not sent.
     ///
     /// Usually the server is down, or the host name or port is wrong. Check the URL, and retry later.
+    ///
+    /// `127.0.0.1` inside a container is the container itself. If the connection attempt times out, a
+    /// firewall may be dropping the packets. If a Redis server closes every new connection, it may require
+    /// TLS, may have reached `maxclients`, or may be another kind of server.
     Unreachable,
     /// The connection was lost. The command may have been executed, unless
     /// [`outcome_unknown`](StoreError::outcome_unknown) returns `false`.
     ///
     /// Usually the server restarted, or a proxy or firewall closes idle connections. Retry the call.
+    ///
+    /// If you use `replay` with large results, search the Redis server's log for "output buffer limits". If
+    /// you find that message, increase `client-output-buffer-limit pubsub`.
     Disconnected,
     /// The server did not respond within the response timeout. The command may have been executed, or may
     /// still be.
     ///
     /// Usually the server or the network is overloaded or stalled. Retry later. If responses are regularly
     /// slow, raise the [`response_timeout`](crate::LockManagerBuilder::response_timeout).
+    ///
+    /// On Redis, run `SLOWLOG GET` to find slow commands, such as long scripts or `KEYS`. A TLS client that
+    /// connects to a non-TLS port may also get no response at all. On PostgreSQL, look for a slow disk, a
+    /// missing synchronous standby or an exhausted pooler.
     TimedOut,
     /// The server temporarily cannot serve requests. The command was not executed, unless
     /// [`outcome_unknown`](StoreError::outcome_unknown) returns `true`.
     ///
-    /// Usually the server is loading its data or is out of memory, a failover is in progress, a cluster slot
-    /// is migrating or unassigned, or the `restart_delay` has not elapsed. PostgreSQL may be starting up,
-    /// out of connections or overloaded. Retry later.
+    /// Retry later. The causes depend on the store:
+    ///
+    /// - Redis may be loading its data or be out of memory, a failover may be in progress, or the
+    ///   `restart_delay` or `failover_delay` may not have elapsed.
+    /// - On Redis Cluster, a slot may be migrating, a slot may have no node (repair it with
+    ///   `redis-cli --cluster fix`), or `cluster-announce-ip` may be wrong.
+    /// - PostgreSQL may be starting up, shutting down or overloaded, may have reached `max_connections`, or
+    ///   may be out of disk space. The message includes the SQLSTATE. An unknown error at login has this kind
+    ///   too, such as a pooler's `XX000`.
+    /// - With `file://`, the disk may be full, or the directory may have been deleted.
     Unavailable,
     /// The server is a read-only replica or standby. The command was not executed.
     ///
@@ -156,6 +174,9 @@ pub enum StoreErrorKind {
     ///
     /// Usually the credentials are wrong, an ACL permission or an SQL grant is missing, the database does not
     /// exist, or the server does not support a command. Follow the advice in the error message.
+    ///
+    /// On Redis, look for an unencoded `+` in the URL's query parameters, and for a private key that has a
+    /// passphrase. If a certificate is reported as expired, check this machine's clock too.
     Refused,
     /// The server or its configuration is unsupported. The store detected this before it sent the command,
     /// and the call fails with [`LockError::Config`](crate::LockError::Config).
@@ -165,11 +186,14 @@ pub enum StoreErrorKind {
     Unfit,
     /// The key holds a Redis value of another type, which is not a lock. The command was not executed.
     ///
-    /// Usually the application stores a list or a hash under the same key. Choose another key or namespace.
+    /// Usually your application, or a library such as Redisson, stores a list or a hash under the same key.
+    /// Another key or namespace avoids the conflict, but distlock's locks then do not exclude that library's
+    /// locks.
     WrongType,
     /// The server sent an unexpected response. The command may have been executed.
     ///
-    /// Usually the URL points to another kind of server, or a proxy alters responses. Check the URL.
+    /// Usually the URL points to another kind of server, or a proxy alters responses. distlock replaces the
+    /// connection. Check the URL.
     Nonsense,
     /// The store granted the lock, but its response arrived after the TTL had expired, or after another key
     /// of the same call was lost.
@@ -184,7 +208,8 @@ pub enum StoreErrorKind {
     /// The manager is [draining](crate::LockManager::drain) or has been [shut
     /// down](crate::LockManager::shutdown). Nothing was sent.
     ///
-    /// Usually the program is exiting. Otherwise, create a new manager.
+    /// The call started after `drain` or `shutdown`, or was still waiting for its lock then. Usually the
+    /// program is exiting. Otherwise, create a new manager.
     ShutDown,
 }
 
