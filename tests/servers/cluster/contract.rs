@@ -8,6 +8,8 @@ use distlock_store_tests::{contract, hand_over, heal, once, permits, quorum_node
 use super::{SOON, connect, key, shared, store_of};
 use test_support::in_time;
 
+use crate::quorum::long_timeouts;
+
 #[tokio::test]
 async fn a_cluster_keeps_the_contract() {
     let cluster = shared().await;
@@ -74,7 +76,7 @@ async fn each_operation_finds_its_primary_although_the_first_one_asked_is_anothe
     let cluster = shared().await;
     // Each store knows one server at first.
     for (at, url) in cluster.urls().iter().enumerate() {
-        let store = distlock::ClusterStore::open([&**url]).unwrap();
+        let store = distlock::ClusterStore::open([&*long_timeouts::url(url)]).unwrap();
         for primary in 0..3 {
             let name = cluster.name_at(&format!("found-by-{at}-"), primary).await;
             let owner = OwnerToken::random();

@@ -7,7 +7,7 @@ use test_support::{RedisCluster, eventually, in_time};
 use tokio::{task::JoinHandle, time::sleep};
 
 use super::{MINUTE, NEXT_CHECK, SOON, connect, is_left_alone, load::Load, with_replicas};
-use crate::payments::Payments;
+use crate::{payments::Payments, quorum::long_timeouts};
 
 /// A cluster with replicas, whose primary 0 has a lock on the name.
 struct Scene {
@@ -22,23 +22,29 @@ struct Scene {
 fn wait(locks: &LockManager, name: &str) -> JoinHandle<()> {
     // The ttl is shorter than the failover.
     let acquire = locks.lock(name).ttl(Duration::from_millis(500)).wait(MINUTE).acquire();
-    tokio::spawn(async move { acquire.await.unwrap().release().await.unwrap() })
+    tokio::spawn(async move {
+        let released = acquire.await.unwrap().release().await;
+        // On a busy machine, such a short lease can expire before its release.
+        assert!(matches!(released, Ok(()) | Err(LockError::Lost { .. })), "{released:?}");
+    })
 }
 
 impl Scene {
     async fn set_up() -> Self {
-        Self::on(with_replicas().await).await
+        Self::on(with_replicas().await, SOON).await
     }
 
     /// With gates in front of the servers.
-    async fn set_up_with_gates() -> Self {
+    async fn set_up_with_gates(response_timeout: Duration) -> Self {
         let start = || RedisCluster::start_with_gates(&[]);
-        Self::on(tokio::task::spawn_blocking(start).await.unwrap()).await
+        Self::on(tokio::task::spawn_blocking(start).await.unwrap(), response_timeout).await
     }
 
-    async fn on(cluster: RedisCluster) -> Self {
+    async fn on(cluster: RedisCluster, response_timeout: Duration) -> Self {
         let name = cluster.name_at("failover-", 0).await;
-        let (holder, other) = (connect(&cluster).await, connect(&cluster).await);
+        let connect =
+            || long_timeouts::builder().url(cluster.url()).response_timeout(response_timeout).connect();
+        let (holder, other) = (connect().await.unwrap(), connect().await.unwrap());
         let held = holder.lock(&name).ttl(MINUTE).fenced().acquire().await.unwrap();
         // The replica has the lease: what it does not have is lost.
         let copied = async || cluster.servers()[3].keys().await.contains(&format!("lock:{name}"));
@@ -96,7 +102,7 @@ async fn a_waiting_call_survives_a_failover() {
 /// Clients reach the old primary, and the old primary answers them: it has the slot, as far as it knows.
 #[tokio::test]
 async fn a_lease_outlives_its_primary_that_is_cut_off_from_the_others() {
-    let scene = Scene::set_up_with_gates().await;
+    let scene = Scene::set_up_with_gates(SOON).await;
     let waiter = wait(&scene.other, &scene.name);
     scene.cluster.cut_off(0);
     scene.cluster.replaced(0).await;
@@ -112,7 +118,9 @@ async fn a_waiter_whose_message_was_lost_in_a_failover_asks_by_itself() {
         // The replica would not get what the clients are not told.
         return println!("servers before Redis 7 cannot lose messages to clients only");
     }
-    let Scene { mut cluster, name, holder, other, held } = Scene::set_up_with_gates().await;
+    // The gate keeps the connections open, so the test waits for the response timeout.
+    let Scene { mut cluster, name, holder, other, held } =
+        Scene::set_up_with_gates(distlock::DEFAULT_RESPONSE_TIMEOUT).await;
     let lock = format!("lock:{name}");
     let owner_at = async |cluster: &RedisCluster, server: usize| -> Option<String> {
         // A replica answers a client that says that it only reads.

@@ -6,12 +6,13 @@ use distlock::{HolderKind, LockManager, LostReason};
 use test_support::{RedisCluster, eventually, in_time};
 
 use super::{SOON, own, shared};
+use crate::quorum::long_timeouts;
 
-/// The holder renews after a third of it.
-const TTL: Duration = Duration::from_secs(1);
+/// No lease expires during a test.
+const TTL: Duration = Duration::from_secs(600);
 
 async fn labelled(cluster: &RedisCluster, label: &str) -> LockManager {
-    LockManager::builder().url(cluster.url()).owner(label).ttl(TTL).connect().await.unwrap()
+    long_timeouts::builder().url(cluster.url()).owner(label).ttl(TTL).connect().await.unwrap()
 }
 
 /// Lists the keys, in the order of their names.
@@ -114,6 +115,7 @@ async fn the_first_waiter_gets_a_broken_lock_on_each_primary() {
         assert!(two.break_lock(&seen).await.unwrap());
         assert_eq!(server.calls(&["publish", "spublish"]).await, told + 1, "it was not handed over");
         let successor = in_time(SOON, waiter).await.unwrap().unwrap();
+        hangs.renew().await.unwrap_err();
         assert_eq!(in_time(SOON, hangs.lost()).await, LostReason::NotOwner);
         assert!(!two.break_lock(&seen).await.unwrap(), "it was broken already");
         drop(hangs);

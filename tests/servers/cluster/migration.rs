@@ -122,7 +122,7 @@ async fn waiters_of_a_slot_that_has_moved_are_served_at_once_and_in_their_order(
 /// The source has handed the key over, and its message is lost while the slot moves.
 #[tokio::test]
 async fn a_waiter_whose_message_was_lost_in_a_move_asks_by_itself() {
-    let start = || RedisCluster::start_with_gates(&[]);
+    let start = || RedisCluster::start_with_gates(&super::NO_FAILURE_DETECTION);
     let cluster = tokio::task::spawn_blocking(start).await.unwrap();
     let name = cluster.name_at("{unheard-", 0).await + "}";
     let lock = format!("lock:{name}");

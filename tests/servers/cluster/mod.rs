@@ -6,6 +6,8 @@ use std::{sync::LazyLock, time::Duration};
 use distlock::{ClusterStore, Key, LockManager};
 use test_support::{RedisCluster, eventually};
 
+use crate::quorum::long_timeouts;
+
 mod atomic_migration;
 mod contract;
 mod failover;
@@ -17,13 +19,22 @@ mod refusals;
 mod resource;
 mod setup;
 
-const SOON: Duration = Duration::from_secs(10);
+/// Shorter than the default TTL, so that an expiry cannot pass for a release.
+const SOON: Duration = Duration::from_secs(20);
 const MINUTE: Duration = Duration::from_secs(60);
 /// A waiter that nobody tells anything asks again after this long at the latest.
 const NEXT_CHECK: Duration = Duration::from_millis(1200);
 
+/// Turns off failure detection, which takes a cluster down if a primary is slow for a second.
+const NO_FAILURE_DETECTION: [&str; 2] = ["--cluster-node-timeout", "600000"];
+
+/// Starts three primaries that never consider each other failed.
+pub(crate) fn start_stable() -> RedisCluster {
+    RedisCluster::start_with(&NO_FAILURE_DETECTION, false)
+}
+
 /// Three primaries, for the tests that leave the cluster as it was.
-static SHARED: LazyLock<RedisCluster> = LazyLock::new(RedisCluster::start);
+static SHARED: LazyLock<RedisCluster> = LazyLock::new(start_stable);
 
 /// The shared cluster. Its start blocks a thread, which must not be one of a runtime that others use.
 async fn shared() -> &'static RedisCluster {
@@ -32,7 +43,7 @@ async fn shared() -> &'static RedisCluster {
 
 /// Three primaries, for a test that changes them.
 async fn own() -> RedisCluster {
-    tokio::task::spawn_blocking(RedisCluster::start).await.unwrap()
+    tokio::task::spawn_blocking(start_stable).await.unwrap()
 }
 
 /// Three primaries with a replica each.
@@ -41,18 +52,19 @@ async fn with_replicas() -> RedisCluster {
 }
 
 fn store_of(cluster: &RedisCluster) -> ClusterStore {
-    ClusterStore::open(cluster.urls().iter().map(|url| &**url)).unwrap()
+    let urls: Vec<_> = cluster.urls().iter().map(|url| long_timeouts::url(url)).collect();
+    ClusterStore::open(urls.iter().map(String::as_str)).unwrap()
 }
 
 async fn connect(cluster: &RedisCluster) -> LockManager {
-    LockManager::connect(&cluster.url()).await.unwrap()
+    long_timeouts::connect(&cluster.url()).await.unwrap()
 }
 
 /// Waits until nothing is left of the locks whose names have this part, but for fencing counters. Wait queues
 /// lapse after 10 s at the latest.
 async fn is_left_alone(cluster: &RedisCluster, part: &str) {
     let is_left = |key: &String| !key.contains("\u{1f}f") && key.contains(part);
-    eventually(SOON * 2, async || !cluster.keys().iter().any(is_left)).await;
+    eventually(SOON, async || !cluster.keys().iter().any(is_left)).await;
 }
 
 fn key(name: &str) -> Key {

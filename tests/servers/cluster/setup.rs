@@ -1,13 +1,14 @@
 //! A URL that does not fit its servers is refused with a sentence, and a cluster is diagnosed as a whole.
 
-use distlock::{CheckState, CheckSubject, ClusterStore, LockError, LockManager, OwnerToken, Store};
+use distlock::{CheckState, CheckSubject, ClusterStore, LockError, OwnerToken, Store};
 use distlock_store_tests::{contract, hand_over};
 use test_support::{RedisServer, free_port};
 
 use super::{SOON, connect, key, own, shared};
+use crate::quorum::long_timeouts;
 
 async fn refusal(url: &str) -> String {
-    LockManager::connect(url).await.map(drop).unwrap_err().to_string()
+    long_timeouts::connect(url).await.map(drop).unwrap_err().to_string()
 }
 
 #[tokio::test]
@@ -21,11 +22,11 @@ async fn a_node_of_a_cluster_by_a_plain_url_is_refused_and_the_right_url_named()
 async fn a_server_of_its_own_by_a_clusters_url_is_refused() {
     let server = RedisServer::start();
     let url = server.url().replace("redis://", "redis-cluster://");
-    let error = LockManager::connect(&url).await.map(drop).unwrap_err();
+    let error = long_timeouts::connect(&url).await.map(drop).unwrap_err();
     assert!(matches!(error, LockError::Config { .. }), "{error:?}");
     let message = error.to_string();
     assert!(message.contains("not a Redis Cluster node; use `redis://`"), "{message}");
-    let locks = LockManager::builder().url(url).build().unwrap();
+    let locks = long_timeouts::builder().url(url).build().unwrap();
     assert!(matches!(locks.lock("k").acquire().await.unwrap_err(), LockError::Config { .. }));
     let diagnosis = locks.diagnose().await;
     assert_eq!(diagnosis.servers[0].check(CheckSubject::Kind).unwrap().state, CheckState::Broken);
@@ -34,7 +35,7 @@ async fn a_server_of_its_own_by_a_clusters_url_is_refused() {
 #[tokio::test]
 async fn a_cluster_that_cannot_be_reached_is_an_error_that_names_a_server() {
     let url = format!("redis-cluster://127.0.0.1:{}", free_port());
-    let error = LockManager::connect(&url).await.map(drop).unwrap_err();
+    let error = long_timeouts::connect(&url).await.map(drop).unwrap_err();
     assert!(matches!(error, LockError::Store { .. }), "{error:?}");
     assert!(error.to_string().contains("127.0.0.1:"), "{error}");
 }
@@ -50,7 +51,7 @@ async fn a_cluster_has_no_database_to_choose() {
         let message = refusal(&url).await;
         assert!(message.contains(part), "{message}");
     }
-    LockManager::connect(&format!("{}/0?ttl=5s&namespace=other", cluster.url())).await.unwrap();
+    long_timeouts::connect(&format!("{}/0?ttl=5s&namespace=other", cluster.url())).await.unwrap();
 }
 
 /// A cluster that prefers names, and has none, calls its servers `?`. That is not the server that answers.
@@ -59,13 +60,16 @@ async fn servers_without_a_name_are_found_by_their_addresses() {
     let cluster = own().await;
     for server in cluster.servers() {
         let url = server.url();
-        let mut connection =
-            redis::Client::open(url).unwrap().get_multiplexed_async_connection().await.unwrap();
+        let mut connection = redis::Client::open(url)
+            .unwrap()
+            .get_multiplexed_async_connection_with_config(&long_timeouts::config())
+            .await
+            .unwrap();
         // Redis 6.2 has no names, and no such setting.
         let set = ["SET", "cluster-preferred-endpoint-type", "hostname"];
         let _ = redis::cmd("CONFIG").arg(&set).exec_async(&mut connection).await;
     }
-    let locks = LockManager::connect(cluster.url().replace("127.0.0.1", "localhost")).await.unwrap();
+    let locks = long_timeouts::connect(cluster.url().replace("127.0.0.1", "localhost")).await.unwrap();
     for diagnosis in locks.diagnose().await.servers {
         assert!(diagnosis.name.starts_with("127.0.0.1:"), "{}", diagnosis.name);
     }
@@ -100,8 +104,11 @@ async fn two_more_rights_than_on_one_server_are_enough() {
     for server in cluster.primaries() {
         server.command::<()>(&rules.split(' ').collect::<Vec<_>>()).await;
     }
-    let urls: Vec<_> =
-        cluster.urls().iter().map(|url| url.replace("redis://", "redis://locks:secret@")).collect();
+    let urls: Vec<_> = cluster
+        .urls()
+        .iter()
+        .map(|url| long_timeouts::url(&url.replace("redis://", "redis://locks:secret@")))
+        .collect();
     let open = || ClusterStore::open(urls.iter().map(|url| &**url)).unwrap();
     let store = open();
     contract(&store).await;

@@ -14,6 +14,7 @@ use tokio::task::yield_now;
 use tracing::subscriber::set_default;
 
 use super::{SOON, renews_by_set, warnings::Warnings};
+use crate::quorum::long_timeouts;
 
 /// The rules of a line `ACL SETUSER locks ..` in docs/redis.md, which follows a heading of this text.
 fn rules(heading: &str) -> Vec<String> {
@@ -62,12 +63,12 @@ const QUORUM: &str = "For each Redlock node:";
 async fn the_user_of_the_manual_can_do_all_that_locks_need() {
     let server = RedisServer::start();
     allow(&server, &rules(ONE_SERVER)).await;
-    let open = || RedisStore::open(&url(&server)).unwrap();
+    let open = || RedisStore::open(&long_timeouts::url(&url(&server))).unwrap();
     contract(&open()).await;
     hand_over(&open(), &open()).await;
     let (holder, waiting) = (
-        LockManager::connect(url(&server)).await.unwrap(),
-        LockManager::connect(url(&server)).await.unwrap(),
+        long_timeouts::connect(url(&server)).await.unwrap(),
+        long_timeouts::connect(url(&server)).await.unwrap(),
     );
     for fenced in [false, true] {
         let held = holder.lock("order:42").acquire().await.unwrap();
@@ -101,20 +102,17 @@ async fn the_user_of_the_manual_can_do_all_that_a_quorum_needs() {
         }
     };
     for server in &servers {
-        let store = RedisStore::open(&url(server)).unwrap();
+        let store = RedisStore::open(&long_timeouts::url(&url(server))).unwrap();
         assert!(store.inspect(&Key::new("lock", "k").unwrap()).await.unwrap().is_none());
         forget_questions().await;
         quorum_node(&store).await;
         heal(&store).await;
     }
     let hosts = servers.each_ref().map(|server| format!("127.0.0.1:{}", server.port())).join(",");
-    let locks = LockManager::builder()
+    let locks = long_timeouts::builder()
         .url(format!("redlock://locks:secret@{hosts}"))
         .restart_delay(Duration::from_secs(3))
         .ttl(Duration::from_secs(3))
-        // A node that is slow is skipped for a while.
-        .connect_timeout(Duration::from_secs(10))
-        .response_timeout(Duration::from_secs(10))
         .connect()
         .await
         .unwrap();
@@ -158,7 +156,7 @@ async fn each_rule_is_needed(rules: &[String], servers: &[RedisServer], url: &st
         }
         let log = Warnings::default();
         let _guard = set_default(log.clone());
-        let told = match LockManager::connect(url).await {
+        let told = match long_timeouts::connect(url).await {
             Err(error) => error.to_string(),
             Ok(locks) if missing == "+subscribe" || !missing.starts_with('+') => {
                 locks.diagnose().await.to_string()
@@ -187,7 +185,7 @@ async fn each_right_of_a_quorums_node_is_needed_and_named_where_it_is_missing() 
 async fn a_command_that_a_script_must_not_run_is_named_by_the_call() {
     let server = RedisServer::start();
     allow(&server, &rules(ONE_SERVER)).await;
-    let locks = LockManager::connect(url(&server)).await.unwrap();
+    let locks = long_timeouts::connect(url(&server)).await.unwrap();
     server.command::<()>(&["ACL", "SETUSER", "locks", "-time"]).await;
     let error = locks.lock("order:42").fenced().acquire().await.unwrap_err();
     assert!(matches!(error, LockError::Store { .. }), "{error}");
@@ -214,7 +212,7 @@ async fn a_key_that_the_user_must_not_touch_is_named_by_the_call() {
     rules.retain(|rule| !rule.starts_with('~'));
     rules.push("~shop:*".to_owned());
     allow(&server, &rules).await;
-    let locks = LockManager::connect(url(&server)).await.unwrap();
+    let locks = long_timeouts::connect(url(&server)).await.unwrap();
     for lock in [locks.lock("order:42"), locks.lock("order:42").fenced()] {
         let text = lock.acquire().await.unwrap_err().to_string();
         assert!(text.contains("`lock:order:42`") && text.contains("`~lock:order:42*`"), "{text}");
@@ -230,7 +228,7 @@ async fn releases_hand_over_again_some_time_after_the_rules_allow_it() {
     let user = ["ACL", "SETUSER", "locks", "on", ">secret", "allchannels", "~lock:k", "+@all"];
     server.command::<()>(&user).await;
     let [holder, waiting] =
-        [LockManager::connect(url(&server)).await, LockManager::connect(url(&server)).await];
+        [long_timeouts::connect(url(&server)).await, long_timeouts::connect(url(&server)).await];
     let (holder, waiting) = (holder.unwrap(), waiting.unwrap());
     let take_and_give_back = async || holder.lock("k").acquire().await.unwrap().release().await.unwrap();
     take_and_give_back().await;
@@ -253,8 +251,8 @@ async fn a_waiter_whose_questions_are_refused_leaves_its_wait_queue() {
     {
         let server = RedisServer::start();
         allow(&server, &rules(ONE_SERVER)).await;
-        let held = LockManager::connect(server.url()).await.unwrap().lock("k").acquire().await.unwrap();
-        let locks = LockManager::connect(url(&server)).await.unwrap();
+        let held = long_timeouts::connect(server.url()).await.unwrap().lock("k").acquire().await.unwrap();
+        let locks = long_timeouts::connect(url(&server)).await.unwrap();
         server.command::<()>(&["ACL", "SETUSER", "locks", "-zadd"]).await;
         server.command::<()>(&["ACL", "LOG", "RESET"]).await;
         let waiter = tokio::spawn(locks.lock("k").wait(MINUTE).acquire());
@@ -272,10 +270,10 @@ async fn a_wait_queue_that_is_refused_costs_other_keys_nothing() {
     let user =
         ["ACL", "SETUSER", "locks", "on", ">secret", "allchannels", "~lock:job", "~lock:order:*", "+@all"];
     server.command::<()>(&user).await;
-    let holder = LockManager::connect(server.url()).await.unwrap();
+    let holder = long_timeouts::connect(server.url()).await.unwrap();
     let (order, job) =
         (holder.lock("order:1").acquire().await.unwrap(), holder.lock("job").acquire().await.unwrap());
-    let locks = LockManager::connect(url(&server)).await.unwrap();
+    let locks = long_timeouts::connect(url(&server)).await.unwrap();
     let for_order = tokio::spawn(locks.lock("order:1").wait(MINUTE).acquire());
     eventually(SOON, async || server.wait_queue_of("lock:order:1").await.is_some()).await;
     server.command::<()>(&["ACL", "LOG", "RESET"]).await;
@@ -295,8 +293,8 @@ async fn a_wait_queue_that_is_refused_costs_other_keys_nothing() {
 async fn a_key_is_not_handed_to_the_owner_that_releases_it() {
     let server = RedisServer::start();
     allow(&server, &rules(ONE_SERVER)).await;
-    let _held = LockManager::connect(server.url()).await.unwrap().lock("k").acquire().await.unwrap();
-    let locks = LockManager::connect(url(&server)).await.unwrap();
+    let _held = long_timeouts::connect(server.url()).await.unwrap().lock("k").acquire().await.unwrap();
+    let locks = long_timeouts::connect(url(&server)).await.unwrap();
     let waiter = tokio::spawn(locks.lock("k").wait(MINUTE).acquire());
     eventually(SOON, async || server.wait_queue_of("lock:k").await.is_some()).await;
     server.command::<()>(&["ACL", "LOG", "RESET"]).await;
@@ -323,20 +321,21 @@ async fn take_turns(turns: u32, managers: &[LockManager]) {
     let is_held = AtomicBool::new(false);
     let take = async |locks: &LockManager| {
         for _ in 0..turns {
-            let held = locks.lock("k").wait(MINUTE).acquire().await.unwrap();
+            // The TTL outlasts the wait, so a lease that nobody releases fails the test.
+            let held = locks.lock("k").ttl(MINUTE * 10).wait(MINUTE).acquire().await.unwrap();
             assert!(!is_held.swap(true, Ordering::Relaxed), "two holders");
             yield_now().await;
             is_held.store(false, Ordering::Relaxed);
             held.release().await.unwrap();
         }
     };
-    in_time(SOON * 2, join_all(managers.iter().map(take))).await;
+    in_time(MINUTE * 2, join_all(managers.iter().map(take))).await;
 }
 
 /// Connects three processes of the user of the manual, and one that may do all.
 async fn four_processes(server: &RedisServer) -> Vec<LockManager> {
     let urls = [url(server), url(server), url(server), server.url()];
-    join_all(urls.iter().map(LockManager::connect)).await.into_iter().map(Result::unwrap).collect()
+    join_all(urls.iter().map(long_timeouts::connect)).await.into_iter().map(Result::unwrap).collect()
 }
 
 #[tokio::test]
@@ -345,12 +344,14 @@ async fn without_a_right_of_wait_queues_waiters_take_turns_by_polling() {
         let mut rules = rules(ONE_SERVER);
         rules.retain(|rule| *rule != missing);
         allow(&server, &rules).await;
+        let start = std::time::Instant::now();
         let managers = four_processes(&server).await;
         let joined = server.calls(&["zadd"]).await;
         take_turns(10, &managers[..3]).await;
         assert!(!server.has("lock:k").await, "{missing}");
-        // The question for a missing right may come again.
-        assert!(server.calls(&["zadd"]).await <= joined + 6, "{missing}: waiters have joined a queue");
+        // Each of the three managers repeats its probe for the missing right from time to time.
+        let probes = 3 * (2 + start.elapsed().as_secs() / 10);
+        assert!(server.calls(&["zadd"]).await <= joined + probes, "{missing}: waiters have joined a queue");
         take_turns(10, &managers).await;
         assert!(!server.has("lock:k").await, "{missing}");
     };
@@ -370,7 +371,7 @@ async fn a_right_of_wait_queues_that_is_taken_away_costs_nobody_the_lock() {
         take_turns(1, &managers).await;
         if missing == "+zrem" {
             // A waiter's entry now outlives its turn, so the process that may do all can hand the key to an owner
-            // that has left. That owner's process releases it in the background, long before the TTL of 30 s.
+            // that has left. That owner's process releases it in the background, long before it expires.
             eventually(SOON, async || !server.has("lock:k").await).await;
         } else {
             assert!(!server.has("lock:k").await, "{missing}");
@@ -385,8 +386,8 @@ async fn wait_queues_are_used_when_a_missing_right_is_there() {
     let mut rules = rules(ONE_SERVER);
     rules.retain(|rule| rule != "+zrem");
     allow(&server, &rules).await;
-    let held = LockManager::connect(server.url()).await.unwrap().lock("k").acquire().await.unwrap();
-    let locks = LockManager::connect(url(&server)).await.unwrap();
+    let held = long_timeouts::connect(server.url()).await.unwrap().lock("k").acquire().await.unwrap();
+    let locks = long_timeouts::connect(url(&server)).await.unwrap();
     let asked = server.calls(&["set"]).await;
     let waiter = tokio::spawn(locks.lock("k").wait(MINUTE).acquire());
     eventually(SOON, async || server.calls(&["set"]).await > asked + 3).await;

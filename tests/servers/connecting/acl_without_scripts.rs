@@ -8,10 +8,11 @@ use std::{
     time::Duration,
 };
 
-use distlock::{LockError, LockManager, LostReason, Release};
+use distlock::{LockError, LostReason, Release};
 use test_support::{RedisServer, RewritingProxy, Words, eventually};
 
 use super::{SOON, lazy, own_releases};
+use crate::quorum::long_timeouts;
 
 const FORBIDDEN: &str = "NOPERM this user has no permissions to run the eval command or its subcommand";
 const DELETE: &str =
@@ -65,7 +66,7 @@ async fn without_scripts(
 /// Locks without waiting queues and fencing tokens work, and each step leaves what it has to.
 async fn locks_work(url: &str, server: &RedisServer) {
     let ttl = Duration::from_secs(20);
-    let locks = LockManager::connect(url).await.unwrap();
+    let locks = long_timeouts::connect(url).await.unwrap();
     let lock = || locks.lock("order:42").ttl(ttl);
     let work = async || locks.lock("nightly").once(ttl).run_once(async { Ok::<_, ()>(()) }).await;
     work().await.unwrap().unwrap();
@@ -101,7 +102,7 @@ async fn locks_work(url: &str, server: &RedisServer) {
     server.command::<()>(&["DEL", "lock:order:42"]).await;
 
     let held = lock().acquire().await.unwrap();
-    let elsewhere = LockManager::connect(url).await.unwrap();
+    let elsewhere = long_timeouts::connect(url).await.unwrap();
     let waiter = tokio::spawn(elsewhere.lock("order:42").wait(SOON).acquire());
     tokio::time::sleep(Duration::from_millis(100)).await;
     held.release().await.unwrap();
@@ -121,7 +122,7 @@ async fn locks_work(url: &str, server: &RedisServer) {
 async fn locks_are_refused(url: &str, server: &RedisServer, missing: &str) {
     let waits = lazy(url).lock("order:42").wait(SOON);
     for error in [
-        LockManager::connect(url).await.unwrap_err(),
+        long_timeouts::connect(url).await.unwrap_err(),
         lazy(url).lock("order:42").acquire().await.unwrap_err(),
         waits.acquire().await.unwrap_err(),
     ] {
@@ -189,7 +190,7 @@ async fn release_after_scripts_were_forbidden(release: Release) {
         _ => words,
     };
     let proxy = RewritingProxy::to(server.port(), rewrite).await;
-    let locks = LockManager::connect(proxy.url()).await.unwrap();
+    let locks = long_timeouts::connect(proxy.url()).await.unwrap();
     locks.lock("order:42").acquire().await.unwrap().release().await.unwrap();
     let forbid_scripts = async { scripts_work.store(0, Ordering::Relaxed) };
     locks.lock("order:42").release(release).run(forbid_scripts).await.unwrap();

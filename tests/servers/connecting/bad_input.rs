@@ -10,6 +10,7 @@ use tokio::{
 };
 
 use super::works;
+use crate::quorum::long_timeouts;
 
 /// Makes a call that must fail.
 pub(crate) async fn refused(request: LockRequest) -> LockError {
@@ -127,7 +128,7 @@ async fn the_port_of_another_service_is_told_apart() {
     ] {
         let address = other_service(answer).await;
         for url in [format!("redis://{address}"), format!("redis://:secret@{address}/2")] {
-            let error = LockManager::connect(&url).await.unwrap_err().to_string();
+            let error = long_timeouts::connect(&url).await.unwrap_err().to_string();
             assert!(error.contains("is a Redis server"), "{error}");
         }
     }

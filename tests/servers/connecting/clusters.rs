@@ -3,7 +3,8 @@
 use distlock::{LockError, LockManager, Tls};
 use test_support::{RedisCluster, RedisServer, eventually};
 
-use super::{SOON, certificates::Authority, key_is_handed_over, patient};
+use super::{SOON, certificates::Authority, key_is_handed_over};
+use crate::quorum::long_timeouts;
 
 /// The primary that has the key `k`.
 pub(crate) async fn server_of_k(cluster: &RedisCluster) -> &RedisServer {
@@ -12,7 +13,7 @@ pub(crate) async fn server_of_k(cluster: &RedisCluster) -> &RedisServer {
 
 async fn connect(cluster: &RedisCluster, tls: Tls) -> Result<LockManager, LockError> {
     let url = cluster.url().replace("redis-cluster://", "rediss-cluster://");
-    patient().url(url).tls(tls).connect().await
+    long_timeouts::builder().url(url).tls(tls).connect().await
 }
 
 /// Turns off failure detection, which takes the cluster down if a primary is slow for a second.

@@ -2,13 +2,13 @@
 
 use std::pin::Pin;
 
-use distlock::LockManager;
 use futures_util::{Stream, stream};
 use redis::{BasicAuth, RedisResult, StreamingCredentialsProvider};
-use test_support::{RedisCluster, RedisServer, eventually, in_time};
+use test_support::{RedisServer, eventually, in_time};
 use tokio::sync::watch;
 
 use super::{SOON, clusters::server_of_k, key_is_handed_over, wait_in_queue};
+use crate::quorum::long_timeouts;
 
 /// Gives the current user, whose password is the same word, and each later one.
 #[derive(Clone)]
@@ -40,7 +40,7 @@ async fn locks_and_waiters_outlast_their_user(url: &str, server: &RedisServer, s
     let (users, current) = watch::channel("first");
     let connect = || async {
         let url = url.replacen("://", "://nobody@", 1);
-        LockManager::builder().url(url).credentials(Rotating(current.clone())).connect().await.unwrap()
+        long_timeouts::builder().url(url).credentials(Rotating(current.clone())).connect().await.unwrap()
     };
     let (one, other) = (connect().await, connect().await);
     let held = one.lock("k").acquire().await.unwrap();
@@ -75,7 +75,7 @@ async fn locks_and_waiters_outlast_the_user_that_they_began_with() {
 
 #[tokio::test]
 async fn a_cluster_has_users_that_change() {
-    let cluster = tokio::task::spawn_blocking(RedisCluster::start).await.unwrap();
+    let cluster = tokio::task::spawn_blocking(crate::cluster::start_stable).await.unwrap();
     let server = server_of_k(&cluster).await;
     let servers: Vec<_> = cluster.servers().iter().collect();
     locks_and_waiters_outlast_their_user(&cluster.url(), server, &servers).await;

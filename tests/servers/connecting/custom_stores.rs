@@ -4,10 +4,11 @@ use distlock::{LockError, LockManager, MemoryStore, QuorumStore, RedisStore, Sto
 use test_support::RedisServer;
 
 use super::works;
+use crate::quorum::long_timeouts;
 use crate::wrapped_store::Wrapped;
 
 fn redis(url: &str) -> RedisStore {
-    RedisStore::open(url).unwrap()
+    RedisStore::open(&long_timeouts::url(url)).unwrap()
 }
 
 async fn connect(store: impl Store) -> Result<LockManager, LockError> {

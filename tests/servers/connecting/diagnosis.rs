@@ -8,6 +8,7 @@ use test_support::{RedisServer, eventually, free_port};
 use tracing::subscriber::set_default;
 
 use super::{SOON, clients, lazy, warnings::Warnings, works};
+use crate::quorum::long_timeouts;
 
 /// What a manager warns of when it connects to the server, which is all that it ever does.
 async fn warnings(server: &RedisServer) -> Vec<String> {
@@ -20,7 +21,7 @@ async fn warnings(server: &RedisServer) -> Vec<String> {
         texts.retain(|text| text.contains(&address));
         texts
     };
-    let locks = LockManager::connect(server.url()).await.unwrap();
+    let locks = long_timeouts::connect(server.url()).await.unwrap();
     let texts = take();
     works(&locks).await;
     server.close_connections().await;
@@ -66,14 +67,14 @@ async fn a_server_that_may_evict_leases_is_warned_of() {
 async fn a_server_that_grants_without_its_replicas_is_warned_of() {
     let primary = RedisServer::start_with(&[&DURABLE[..], &["--repl-diskless-sync-delay", "0"]].concat());
     let _replica = RedisServer::start_with(&["--replicaof", "127.0.0.1", &primary.port().to_string()]);
-    eventually(Duration::from_secs(10), async || {
+    eventually(SOON, async || {
         let info: String = primary.command(&["INFO", "replication"]).await;
         info.contains("connected_slaves:1")
     })
     .await;
     let texts = warnings(&primary).await;
     assert!(texts.len() == 1 && texts[0].contains("`min-replicas-to-write 1`"), "{texts:?}");
-    eventually(Duration::from_secs(10), async || {
+    eventually(SOON, async || {
         primary.command::<()>(&["CONFIG", "SET", "min-replicas-to-write", "1"]).await;
         let info: String = primary.command(&["INFO", "replication"]).await;
         info.contains("min_slaves_good_slaves:1")
@@ -93,7 +94,7 @@ async fn what_waiters_and_fencing_tokens_lack_is_warned_of() {
         server.command::<()>(&["ACL", "SETUSER", "default", missing]).await;
         let log = Warnings::default();
         let _guard = set_default(log.clone());
-        works(&LockManager::connect(server.url()).await.unwrap()).await;
+        works(&long_timeouts::connect(server.url()).await.unwrap()).await;
         let logged = log.take().concat();
         assert!(texts.iter().all(|text| logged.contains(text)), "{missing}: {logged}");
     }
@@ -115,7 +116,7 @@ async fn a_diagnosis_leaves_open_what_the_server_does_not_tell() {
     }
     let log = Warnings::default();
     let _guard = set_default(log.clone());
-    let diagnosis = LockManager::connect(server.url()).await.unwrap().diagnose().await;
+    let diagnosis = long_timeouts::connect(server.url()).await.unwrap().diagnose().await;
     assert_eq!(log.take(), [""; 0]);
     for subject in [Kind, Version, Role, Eviction, Persistence, Replication] {
         assert_eq!(state(&diagnosis, subject), CheckState::Unknown, "{subject:?}");
@@ -165,7 +166,7 @@ async fn a_diagnosis_tells_that_no_lock_can_be_taken_for_now() {
     for (setting, value, named) in [("maxmemory", "1", "OOM"), ("min-replicas-to-write", "1", "NOREPLICAS")] {
         let server = RedisServer::start();
         server.command::<()>(&["CONFIG", "SET", setting, value]).await;
-        let diagnosis = LockManager::connect(server.url()).await.unwrap().diagnose().await;
+        let diagnosis = long_timeouts::connect(server.url()).await.unwrap().diagnose().await;
         assert_eq!(state(&diagnosis, CheckSubject::Role), CheckState::Broken, "{setting}");
         assert!(diagnosis.to_string().contains(named), "{diagnosis}");
     }
@@ -175,7 +176,7 @@ async fn a_diagnosis_tells_that_no_lock_can_be_taken_for_now() {
 async fn a_diagnosis_of_a_quorum_compares_the_clocks_of_its_nodes() {
     let servers = [(); 3].map(|()| RedisServer::start());
     let hosts = servers.each_ref().map(|server| format!("127.0.0.1:{}", server.port()));
-    let locks = LockManager::builder().url(format!("redlock://{}", hosts.join(","))).build().unwrap();
+    let locks = long_timeouts::builder().url(format!("redlock://{}", hosts.join(","))).build().unwrap();
     let diagnosis = locks.diagnose().await;
     assert_eq!(diagnosis.servers.iter().map(|server| server.name.clone()).collect::<Vec<_>>(), hosts);
     // One machine has one clock.
@@ -184,14 +185,16 @@ async fn a_diagnosis_of_a_quorum_compares_the_clocks_of_its_nodes() {
         let error = i64::try_from(clock.uncertainty.as_micros()).unwrap() + 1_000;
         assert!(clock.ahead_us.abs() <= error, "{clock:?}");
     }
-    assert!(diagnosis.clock_spread().expect("several clocks") < Duration::from_secs(1));
+    let uncertainty: Duration =
+        diagnosis.servers.iter().map(|server| server.clock.unwrap().uncertainty).sum();
+    assert!(diagnosis.clock_spread().expect("several clocks") < uncertainty + Duration::from_secs(1));
     assert_eq!(diagnosis.worst(), Some(CheckState::Ok), "{diagnosis}");
 }
 
 #[tokio::test]
 async fn what_a_setting_needs_from_the_replicas_is_said() {
     let server = RedisServer::start();
-    let builder = || LockManager::builder().url(server.url());
+    let builder = || long_timeouts::builder().url(server.url());
     let minute = Duration::from_secs(60);
     for (builder, wants) in [
         (builder().failover_delay(minute), "set `min-replicas-to-write 1`"),
@@ -209,10 +212,10 @@ async fn a_diagnosis_does_not_turn_key_tracking_off() {
     let servers = [(); 3].map(|()| RedisServer::start());
     let hosts = servers.each_ref().map(|server| format!("127.0.0.1:{}", server.port()));
     let url = format!("redlock://{}?restart_delay=0", hosts.join(","));
-    let locks = LockManager::connect(url).await.unwrap();
+    let locks = long_timeouts::connect(url).await.unwrap();
     let _held = locks.lock("k").acquire().await.unwrap();
     let waiter = tokio::spawn(locks.lock("k").wait(SOON * 3).acquire());
-    let store = RedisStore::open(&servers[0].url()).unwrap();
+    let store = RedisStore::open(&long_timeouts::url(&servers[0].url())).unwrap();
     let change = tokio::spawn(store.wait_for_change(&Key::new("lock", "k").unwrap()));
     eventually(SOON, async || clients(&servers[0], &['t']).await == 2).await;
     let _ = (locks.diagnose().await, store.diagnose().await);

@@ -6,6 +6,7 @@ use distlock_store_tests::{contract, fencing, hand_over};
 use test_support::{RedisServer, eventually, in_time};
 
 use super::{SOON, key_is_handed_over};
+use crate::quorum::long_timeouts;
 
 /// Hands keys over, with and without fencing tokens. The server tells the waiter by a message.
 pub(crate) async fn waiters_are_told(server: &RedisServer, one: &LockManager, other: &LockManager) {
@@ -23,11 +24,11 @@ pub(crate) async fn waiters_are_told(server: &RedisServer, one: &LockManager, ot
 }
 
 async fn all_works(server: &RedisServer, url: &str) {
-    let open = || RedisStore::open(url).unwrap();
+    let open = || RedisStore::open(&long_timeouts::url(url)).unwrap();
     contract(&open()).await;
     fencing(&open()).await;
     hand_over(&open(), &open()).await;
-    let connect = async || LockManager::connect(url).await.unwrap();
+    let connect = async || long_timeouts::connect(url).await.unwrap();
     waiters_are_told(server, &connect().await, &connect().await).await;
 }
 

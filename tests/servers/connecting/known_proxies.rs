@@ -2,19 +2,20 @@
 
 use std::time::Duration;
 
-use distlock::{CheckState, CheckSubject, LockManager};
+use distlock::{CheckState, CheckSubject};
 use test_support::{RedisServer, RewritingProxy, Words, eventually, in_time};
 use tokio::time::sleep;
 
 use super::{SOON, works};
+use crate::quorum::long_timeouts;
 
 /// Checks that a lock is renewed in the background, and that a fenced waiter gets it after its release.
 async fn locks_work_through(url: &str, server: &RedisServer) {
     const TTL: Duration = Duration::from_secs(3);
-    let locks = LockManager::connect(url).await.unwrap();
+    let locks = long_timeouts::connect(url).await.unwrap();
     works(&locks).await;
     let held = locks.lock("k").ttl(TTL).acquire().await.unwrap();
-    let elsewhere = LockManager::connect(url).await.unwrap();
+    let elsewhere = long_timeouts::connect(url).await.unwrap();
     let waiter = tokio::spawn(elsewhere.lock("k").fenced().wait(SOON * 2).acquire());
     sleep(TTL + TTL / 4).await;
     assert!(held.is_held(), "the lease was not renewed");
@@ -26,7 +27,7 @@ async fn locks_work_through(url: &str, server: &RedisServer) {
 
 /// Checks that the diagnosis finds locks and fencing usable, and reports that waiters poll.
 async fn diagnosis_reports_polling(url: &str) {
-    let diagnosis = LockManager::connect(url).await.unwrap().diagnose().await;
+    let diagnosis = long_timeouts::connect(url).await.unwrap().diagnose().await;
     assert_eq!(diagnosis.worst(), Some(CheckState::Weak), "{diagnosis}");
     let check = |subject| diagnosis.servers[0].check(subject).unwrap();
     assert_eq!(check(CheckSubject::Commands).state, CheckState::Ok, "{diagnosis}");
@@ -59,7 +60,7 @@ async fn locks_work_on_a_mock_of_elasticache_serverless() {
 
     let url = format!("redis-cluster://127.0.0.1:{}", proxy.port());
     locks_work_through(&url, &server).await;
-    let diagnosis = LockManager::connect(&url).await.unwrap().diagnose().await;
+    let diagnosis = long_timeouts::connect(&url).await.unwrap().diagnose().await;
     assert!(diagnosis.servers[0].rights.iter().all(|right| right.is_allowed), "{diagnosis}");
 }
 
@@ -100,9 +101,9 @@ async fn a_password_works_behind_a_mock_of_envoy() {
     let server = RedisServer::start_with(&["--requirepass", "s3cret"]);
     let proxy = envoy(&server).await;
     let url = |login: &str| format!("redis://{login}127.0.0.1:{}/", proxy.port());
-    works(&LockManager::connect(url(":s3cret@")).await.unwrap()).await;
+    works(&long_timeouts::connect(url(":s3cret@")).await.unwrap()).await;
     for (login, cause) in [(":wrong@", "rejected the username or password"), ("", "requires a password")] {
-        let error = LockManager::connect(url(login)).await.unwrap_err();
+        let error = long_timeouts::connect(url(login)).await.unwrap_err();
         assert!(error.to_string().contains(cause), "{login}: {error}");
     }
 }
@@ -114,7 +115,7 @@ async fn a_later_connection_tolerates_the_reply_to_info_that_the_first_one_toler
         let rewrite =
             move |words: Words| if words[0] == b"INFO" { RewritingProxy::error(reply) } else { words };
         let proxy = RewritingProxy::to(server.port(), rewrite).await;
-        let locks = LockManager::connect(proxy.url()).await.unwrap();
+        let locks = long_timeouts::connect(proxy.url()).await.unwrap();
         server.close_connections().await;
         let guard = locks.lock("k").acquire().await.unwrap_or_else(|error| panic!("{reply}: {error}"));
         guard.release().await.unwrap();

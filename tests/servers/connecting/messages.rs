@@ -14,6 +14,7 @@ use test_support::{RedisServer, RewritingProxy};
 use tokio::net::TcpStream;
 
 use super::bad_input::refused;
+use crate::quorum::long_timeouts;
 
 #[test]
 fn an_error_is_cloned_sent_and_shared() {
@@ -33,7 +34,7 @@ fn a_password_is_never_shown() {
 #[tokio::test]
 async fn no_text_shows_an_owner_token() {
     let server = RedisServer::start();
-    let locks = LockManager::connect(server.url()).await.unwrap();
+    let locks = long_timeouts::connect(server.url()).await.unwrap();
     let guard = locks.lock("order:42").acquire().await.unwrap();
     let value: String = server.command(&["GET", "lock:order:42"]).await;
     let (token, label) = value.split_once(' ').unwrap();
@@ -63,7 +64,7 @@ async fn an_unknown_command_is_named_without_its_arguments() {
         words
     })
     .await;
-    let locks = LockManager::connect(proxy.url()).await.unwrap();
+    let locks = long_timeouts::connect(proxy.url()).await.unwrap();
     is_renamed.store(true, Ordering::Relaxed);
     let error = refused(locks.lock("order:42")).await;
     let shown = format!("{error} {error:?}");
@@ -104,7 +105,7 @@ async fn an_error_and_its_sources_say_everything_once() {
     full.command::<()>(&["CONFIG", "SET", "maxclients", "1"]).await;
     let mut errors: Vec<Box<dyn Error>> = Vec::new();
     for url in [url, full.url(), format!("redlock://127.0.0.1:{port}")] {
-        errors.push(LockManager::connect(url).await.unwrap_err().into());
+        errors.push(long_timeouts::connect(url).await.unwrap_err().into());
     }
     let cause = || io::Error::other("the disk is full");
     for message in ["nothing was written".to_owned(), cause().to_string()] {

@@ -8,9 +8,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use distlock::{LockError, LockGuard, LockManager, LockManagerBuilder, StoreErrorKind};
+use distlock::{LockError, LockGuard, LockManager, StoreErrorKind};
 use test_support::{RedisServer, eventually, in_time};
 use tokio::task::JoinHandle;
+
+use crate::quorum::long_timeouts;
 
 mod acl;
 mod acl_without_scripts;
@@ -42,11 +44,12 @@ mod url_parameters;
 mod urls;
 mod warnings;
 
-const SOON: Duration = Duration::from_secs(10);
+/// Shorter than the default TTL, so that an expiry cannot pass for a release.
+const SOON: Duration = Duration::from_secs(20);
 
 /// Returns a manager that has not connected yet.
 fn lazy(url: &str) -> LockManager {
-    LockManager::builder().url(url).build().unwrap()
+    long_timeouts::builder().url(url).build().unwrap()
 }
 
 /// Makes a call, which must soon fail with a store error that names the key. Returns the kind of the error.
@@ -82,11 +85,6 @@ async fn own_releases(server: &RedisServer) -> Vec<&'static str> {
 async fn renews_by_set(server: &RedisServer) -> bool {
     let attempt = "local answer = redis.pcall('SET', KEYS[1], 'x', 'IFEQ', 'y') return answer and 0 or 1";
     server.command::<u8>(&["EVAL", attempt, "1", "unused"]).await == 1
-}
-
-/// On a busy machine, a handshake of TLS takes seconds.
-fn patient() -> LockManagerBuilder {
-    LockManager::builder().connect_timeout(SOON * 3).response_timeout(SOON * 3)
 }
 
 /// Starts a task that waits for the key `k` for a minute, and waits until its entry is in the server's wait

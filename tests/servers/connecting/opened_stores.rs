@@ -39,14 +39,20 @@ async fn failover_delay_holds_back_grants_and_limits_the_ttl() {
 async fn the_credentials_can_be_parameters() {
     let server = RedisServer::start();
     server.command::<()>(&["CONFIG", "SET", "requirepass", "secret"]).await;
-    works(&opened(&format!("{}?pass=secret", server.url())).build().unwrap()).await;
+    works(
+        &opened(&format!("{}?pass=secret&response_timeout=20s&connect_timeout=20s", server.url()))
+            .build()
+            .unwrap(),
+    )
+    .await;
 }
 
 /// Otherwise the processes of a rolling deployment would not exclude each other.
 #[tokio::test]
 async fn parameters_do_not_move_the_locks() {
     let server = RedisServer::start();
-    let url = format!("{}?db=2&namespace=shop&colour=red&response_timeout=20s", server.url());
+    let url =
+        format!("{}?db=2&namespace=shop&colour=red&response_timeout=20s&connect_timeout=20s", server.url());
     let _guard = opened(&url).build().unwrap().lock("order").acquire().await.unwrap();
     assert!(server.has("lock:order").await);
 }

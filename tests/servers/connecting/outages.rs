@@ -7,6 +7,7 @@ use test_support::{Proxy, RedisServer, eventually, free_port, in_time};
 use tokio::{net::TcpListener, time::sleep};
 
 use super::{SOON, fault, lazy, wait_in_queue, works};
+use crate::quorum::long_timeouts;
 
 #[tokio::test]
 async fn a_server_that_is_down_at_first_is_used_when_it_is_up() {
@@ -42,9 +43,9 @@ async fn a_timeout_while_connecting_suggests_that_the_server_is_down() {
 #[tokio::test]
 async fn a_server_that_goes_down_ends_the_body_and_is_used_again_when_it_is_back() {
     let mut server = RedisServer::start();
-    let locks = LockManager::connect(server.url()).await.unwrap();
+    let locks = long_timeouts::connect(server.url()).await.unwrap();
     let start = Instant::now();
-    let body = locks.lock("order:42").ttl(Duration::from_millis(500)).run(async {
+    let body = locks.lock("order:42").ttl(Duration::from_millis(500)).wait(SOON).run(async {
         server.stop();
         std::future::pending::<()>().await;
     });
@@ -59,7 +60,7 @@ async fn a_server_that_goes_down_ends_the_body_and_is_used_again_when_it_is_back
 #[tokio::test]
 async fn a_restart_between_two_calls_is_not_noticed() {
     let mut server = RedisServer::start();
-    let locks = LockManager::connect(server.url()).await.unwrap();
+    let locks = long_timeouts::connect(server.url()).await.unwrap();
     works(&locks).await;
     server.restart();
     works(&locks).await;
@@ -71,7 +72,7 @@ async fn a_restart_between_two_calls_is_not_noticed() {
 #[tokio::test]
 async fn a_guard_does_not_notice_that_the_server_closed_an_idle_connection() {
     let server = RedisServer::start();
-    let locks = LockManager::connect(server.url()).await.unwrap();
+    let locks = long_timeouts::connect(server.url()).await.unwrap();
     let kill = || server.close_connections();
     let guard = locks.lock("order:42").acquire().await.unwrap();
     kill().await;
@@ -84,7 +85,7 @@ async fn a_guard_does_not_notice_that_the_server_closed_an_idle_connection() {
 #[tokio::test]
 async fn a_waiter_outlasts_a_restart() {
     let mut server = RedisServer::start();
-    let locks = LockManager::connect(server.url()).await.unwrap();
+    let locks = long_timeouts::connect(server.url()).await.unwrap();
     server.stop();
     let waiter = tokio::spawn(locks.lock("order:42").wait(Duration::from_secs(20)).acquire());
     sleep(Duration::from_millis(100)).await;
@@ -104,14 +105,14 @@ async fn wait_forever_for_a_dead_server_ends_after_a_ttl() {
 #[tokio::test]
 async fn a_hanging_server_is_given_up_after_the_response_timeout() {
     let server = RedisServer::start();
-    let builder = LockManager::builder().url(server.url()).response_timeout(Duration::from_millis(500));
+    let builder =
+        LockManager::builder().url(server.url()).connect_timeout(SOON / 4).response_timeout(SOON / 4);
     let locks = builder.connect().await.unwrap();
     works(&locks).await;
     server.pause();
-    assert_eq!(fault(&locks).await, StoreErrorKind::TimedOut);
-    let start = Instant::now();
-    locks.lock("order:42").wait(Duration::from_millis(300)).acquire().await.unwrap_err();
-    assert!(start.elapsed() < SOON);
+    assert_eq!(long_timeouts::skip(SOON, fault(&locks)).await, StoreErrorKind::TimedOut);
+    let waiting = locks.lock("order:42").wait(Duration::from_millis(300)).acquire();
+    long_timeouts::skip(SOON, waiting).await.unwrap_err();
     server.resume();
     // The server now runs the first request that timed out.
     eventually(SOON, || async { server.calls(&["set"]).await >= 2 }).await;
@@ -124,7 +125,7 @@ async fn a_hanging_server_is_given_up_after_the_response_timeout() {
 #[tokio::test]
 async fn a_slow_server_is_waited_for_until_the_response_timeout() {
     let server = RedisServer::start();
-    let builder = LockManager::builder().url(server.url()).response_timeout(SOON);
+    let builder = long_timeouts::builder().url(server.url()).response_timeout(SOON);
     let locks = builder.connect().await.unwrap();
     server.pause();
     let slow = async {
@@ -140,10 +141,12 @@ async fn a_slow_server_is_waited_for_until_the_response_timeout() {
 async fn a_grant_that_arrives_after_its_ttl_is_an_error() {
     let server = RedisServer::start();
     let proxy = Proxy::to(server.port()).await;
-    let locks = LockManager::connect(proxy.url()).await.unwrap();
+    let locks = long_timeouts::connect(proxy.url()).await.unwrap();
     works(&locks).await;
+    let sets = server.calls(&["set"]).await;
     proxy.let_replies_flow(false);
     let call = tokio::spawn(locks.lock("order:42").ttl(Duration::from_millis(50)).acquire());
+    eventually(SOON, async || server.calls(&["set"]).await > sets).await;
     sleep(Duration::from_millis(80)).await;
     proxy.let_replies_flow(true);
     let error = call.await.unwrap().unwrap_err();
@@ -157,7 +160,7 @@ async fn a_grant_that_arrives_after_its_ttl_is_an_error() {
 #[tokio::test]
 async fn connect_reports_an_unreachable_server_without_its_password() {
     let port = free_port();
-    let error = LockManager::connect(format!("redis://:hunter2@127.0.0.1:{port}/")).await.unwrap_err();
+    let error = long_timeouts::connect(format!("redis://:hunter2@127.0.0.1:{port}/")).await.unwrap_err();
     let text = format!("{error} {error:?}");
     assert!(
         matches!(&error, LockError::Store { source, .. } if source.kind() == StoreErrorKind::Unreachable)
@@ -166,7 +169,7 @@ async fn connect_reports_an_unreachable_server_without_its_password() {
     assert!(!text.contains("hunter2"), "{text}");
 
     // A label of a host name has at most 63 characters, so that nobody is asked for this one.
-    let error = LockManager::connect(format!("redis://{}/", "x".repeat(64))).await.unwrap_err();
+    let error = long_timeouts::connect(format!("redis://{}/", "x".repeat(64))).await.unwrap_err();
     assert!(
         matches!(&error, LockError::Store { source, .. } if source.kind() == StoreErrorKind::Unreachable),
         "{error}"
@@ -179,10 +182,8 @@ async fn connect_reports_an_unreachable_server_without_its_password() {
 async fn a_failover_behind_a_name_is_followed() {
     let (old, new) = (RedisServer::start(), RedisServer::start());
     let name = Proxy::to(old.port()).await;
-    let timeout = Duration::from_millis(500);
-    let locks = LockManager::builder().url(name.url()).response_timeout(timeout).connect().await.unwrap();
+    let locks = long_timeouts::builder().url(name.url()).connect().await.unwrap();
     let guard = locks.lock("held").acquire().await.unwrap();
-    sleep(timeout).await;
     old.demote().await;
     name.redirect(new.port());
     locks.lock("k").wait(SOON).run(async { assert!(new.has("lock:k").await) }).await.unwrap();
@@ -194,12 +195,10 @@ async fn a_failover_behind_a_name_is_followed() {
 async fn a_silently_dropped_connection_is_replaced() {
     let server = RedisServer::start();
     let proxy = Proxy::to(server.port()).await;
-    let timeout = Duration::from_millis(500);
-    let locks = LockManager::builder().url(proxy.url()).response_timeout(timeout).connect().await.unwrap();
+    let locks = long_timeouts::builder().url(proxy.url()).response_timeout(SOON / 4).connect().await.unwrap();
     let guard = locks.lock("held").acquire().await.unwrap();
-    sleep(timeout).await;
     proxy.strand();
-    assert_eq!(fault(&locks).await, StoreErrorKind::TimedOut);
+    assert_eq!(long_timeouts::skip(SOON, fault(&locks)).await, StoreErrorKind::TimedOut);
     works(&locks).await;
     guard.release().await.unwrap();
 }
@@ -217,7 +216,8 @@ async fn silence(proxy: &Proxy) {
 async fn a_connection_that_was_forgotten_in_silence_costs_no_call() {
     let server = RedisServer::start();
     let proxy = Proxy::to(server.port()).await;
-    let locks = LockManager::connect(proxy.url()).await.unwrap();
+    // Each silence costs a quarter of the response timeout, so that timeout keeps its default.
+    let locks = LockManager::builder().url(proxy.url()).connect_timeout(SOON).connect().await.unwrap();
     for _ in 0..6 {
         works(&locks).await;
         silence(&proxy).await;
@@ -244,7 +244,8 @@ async fn a_connection_that_was_forgotten_in_silence_costs_no_lease_that_replicas
     let _replica = RedisServer::start_with(&["--replicaof", "127.0.0.1", &server.port().to_string()]);
     eventually(SOON, async || server.replicas().await == 1).await;
     let proxy = Proxy::to(server.port()).await;
-    let locks = LockManager::builder().url(proxy.url()).replicas(1).connect().await.unwrap();
+    let locks =
+        LockManager::builder().url(proxy.url()).connect_timeout(SOON).replicas(1).connect().await.unwrap();
     // The replica is there, and may have yet to follow.
     eventually(SOON, async || locks.lock("first").acquire().await.is_ok()).await;
     for _ in 0..2 {
@@ -285,19 +286,19 @@ async fn every_connection_is_probed_within_a_minute_of_silence() {
         })
         .await;
     };
-    let locks = LockManager::connect(server.url()).await.unwrap();
+    let locks = long_timeouts::connect(server.url()).await.unwrap();
     let held = locks.lock("k").acquire().await.unwrap();
     let waiter = wait_in_queue(&server, &locks).await;
     are_probed(server.port(), 1).await;
     // One more sends commands, and one waits for replicas.
-    let builder = LockManager::builder().url(server.url()).replicas(1);
+    let builder = long_timeouts::builder().url(server.url()).replicas(1);
     let replicated = builder.response_timeout(Duration::from_secs(2)).connect().await.unwrap();
     assert_eq!(fault(&replicated).await, StoreErrorKind::NotReplicated);
     are_probed(server.port(), 3).await;
     let port = server.port().to_string();
     sentinel.command::<()>(&["SENTINEL", "MONITOR", "orders", "127.0.0.1", &port, "1"]).await;
     let url = format!("redis-sentinel://127.0.0.1:{}/orders", sentinel.port());
-    let _found = LockManager::connect(url).await.unwrap();
+    let _found = long_timeouts::connect(url).await.unwrap();
     are_probed(sentinel.port(), 1).await;
     held.release().await.unwrap();
     drop(waiter.await.unwrap());

@@ -8,40 +8,56 @@ use test_support::{RedisCluster, RedisServer, eventually, in_time};
 use tokio::task::spawn_blocking;
 
 use super::{SOON, key_is_handed_over};
+use crate::quorum::long_timeouts;
 
 fn client(server: &RedisServer) -> Client {
     Client::open(server.url()).unwrap()
 }
 
+async fn multiplexed(server: &RedisServer) -> redis::aio::MultiplexedConnection {
+    client(server).get_multiplexed_async_connection_with_config(&long_timeouts::config()).await.unwrap()
+}
+
+async fn managed(server: &RedisServer) -> ConnectionManager {
+    let config = redis::aio::ConnectionManagerConfig::new()
+        .set_connection_timeout(Some(SOON))
+        .set_response_timeout(Some(SOON));
+    ConnectionManager::new_with_config(client(server), config).await.unwrap()
+}
+
+fn cluster_client(cluster: &RedisCluster) -> ClusterClient {
+    ClusterClient::builder(cluster.urls()).connection_timeout(SOON).response_timeout(SOON).build().unwrap()
+}
+
 #[tokio::test]
 async fn a_client_has_a_wait_channel_of_its_own() {
     let server = RedisServer::start();
-    let one = LockManager::builder().client(client(&server)).connect().await.unwrap();
-    let other = LockManager::builder().client(client(&server)).build().unwrap();
+    let one = long_timeouts::builder().client(client(&server)).connect().await.unwrap();
+    let other = long_timeouts::builder().client(client(&server)).build().unwrap();
     key_is_handed_over(&server, &one, &other).await;
 }
 
 #[tokio::test]
 async fn a_client_has_the_settings_of_the_builder() {
     let server = RedisServer::start();
-    settings_are_used(&server, LockManager::builder().client(client(&server))).await;
-    let error = LockManager::builder().client(client(&server)).response_timeout(Duration::ZERO).build();
+    settings_are_used(&server, long_timeouts::builder().client(client(&server))).await;
+    let error = long_timeouts::builder().client(client(&server)).response_timeout(Duration::ZERO).build();
     assert!(matches!(error.unwrap_err(), LockError::Config { .. }));
 }
 
 #[tokio::test]
 async fn a_connection_has_the_settings_of_the_builder() {
     let server = RedisServer::start();
-    let connection = client(&server).get_multiplexed_async_connection().await.unwrap();
+    let connection = multiplexed(&server).await;
     settings_are_used(&server, LockManager::builder().connection(connection)).await;
-    let connection = ConnectionManager::new(client(&server)).await.unwrap();
+    let connection = managed(&server).await;
     settings_are_used(&server, LockManager::builder().connection(connection)).await;
 }
 
 #[tokio::test]
 async fn a_connection_that_cannot_be_used_is_found_at_connect() {
     let mut server = RedisServer::start();
-    let connection = client(&server).get_multiplexed_async_connection().await.unwrap();
+    let connection = multiplexed(&server).await;
     server.stop();
     let error = LockManager::builder().connection(connection).connect().await.unwrap_err();
     assert!(matches!(error, LockError::Store { .. }), "{error}");
@@ -51,7 +67,7 @@ async fn a_connection_that_cannot_be_used_is_found_at_connect() {
 #[tokio::test]
 async fn a_call_over_a_closed_connection_knows_that_it_has_sent_nothing() {
     let mut server = RedisServer::start();
-    let mut connection = client(&server).get_multiplexed_async_connection().await.unwrap();
+    let mut connection = multiplexed(&server).await;
     let locks = LockManager::builder().connection(connection.clone()).connect().await.unwrap();
     server.stop();
     redis::cmd("PING").exec_async(&mut connection).await.unwrap_err();
@@ -63,18 +79,17 @@ async fn a_call_over_a_closed_connection_knows_that_it_has_sent_nothing() {
 async fn a_server_that_is_not_fit_is_found_at_the_first_use_of_a_connection() {
     let no_get = RedisServer::start_with(&["--rename-command", "GET", "unknown"]);
     for (server, reason) in [(&no_get, "GET"), (&RedisServer::start_sentinel(), "redis-sentinel://")] {
-        let connection = client(server).get_multiplexed_async_connection().await.unwrap();
+        let connection = multiplexed(server).await;
         refused(connection, reason).await;
     }
-    let cluster = spawn_blocking(RedisCluster::start).await.unwrap();
-    let node = client(&cluster.servers()[1]).get_multiplexed_async_connection().await.unwrap();
+    let cluster = spawn_blocking(crate::cluster::start_stable).await.unwrap();
+    let node = multiplexed(&cluster.servers()[1]).await;
     refused(node, "`redis-cluster://host`").await;
     // A connection to the whole of it.
     for server in cluster.servers() {
         server.command::<()>(&["ACL", "SETUSER", "default", "-get"]).await;
     }
-    refused(ClusterClient::new(cluster.urls()).unwrap().get_async_connection().await.unwrap(), "`+get`")
-        .await;
+    refused(cluster_client(&cluster).get_async_connection().await.unwrap(), "`+get`").await;
 }
 
 /// The connection cannot be used for locks, because of this.
@@ -93,9 +108,9 @@ where
 /// Each key is at the primary of its slot, and waiters poll.
 #[tokio::test]
 async fn a_connection_to_a_cluster_has_all_that_locks_need() {
-    let cluster = spawn_blocking(RedisCluster::start).await.unwrap();
+    let cluster = spawn_blocking(crate::cluster::start_stable).await.unwrap();
     let connect = async || {
-        let connection = ClusterClient::new(cluster.urls()).unwrap().get_async_connection().await.unwrap();
+        let connection = cluster_client(&cluster).get_async_connection().await.unwrap();
         LockManager::builder().connection(connection).connect().await.unwrap()
     };
     let (one, other) = (connect().await, connect().await);
@@ -118,9 +133,9 @@ async fn a_connection_to_a_cluster_has_all_that_locks_need() {
 #[tokio::test]
 async fn waiters_over_a_connection_of_the_users_own_get_the_key() {
     let server = RedisServer::start();
-    let connection = ConnectionManager::new(client(&server)).await.unwrap();
+    let connection = managed(&server).await;
     let locks = LockManager::builder().connection(connection).build().unwrap();
-    let holder = LockManager::connect(server.url()).await.unwrap().lock("k").acquire().await.unwrap();
+    let holder = long_timeouts::connect(server.url()).await.unwrap().lock("k").acquire().await.unwrap();
     let acquire = locks.lock("k").wait(Duration::from_secs(60)).acquire();
     let waiter = tokio::spawn(async { acquire.await.unwrap() });
     tokio::time::sleep(Duration::from_millis(50)).await;

@@ -5,12 +5,12 @@ use std::{
     time::Duration,
 };
 
-use distlock::LockManager;
 use test_support::{RedisServer, RewritingProxy, Words, in_time};
 use tokio::time::sleep;
 use tracing::subscriber::set_default;
 
 use super::{SOON, warnings::Warnings, works};
+use crate::quorum::long_timeouts;
 
 /// Starts a proxy that closes a connection over which one of the words is sent.
 async fn hangs_up_on(hated: &'static [&'static str], server: u16) -> RewritingProxy {
@@ -24,12 +24,12 @@ async fn a_proxy_that_hangs_up_on_scripts_is_refused_before_anything_is_taken() 
     let server = RedisServer::start();
     let proxy = hangs_up_on(&["EVAL"], server.port()).await;
     let url = proxy.url();
-    let error = LockManager::connect(&url).await.unwrap_err().to_string();
+    let error = long_timeouts::connect(&url).await.unwrap_err().to_string();
     assert!(
         error.starts_with("lock configuration") && error.contains("connection closed on EVAL"),
         "{error}"
     );
-    let error = LockManager::builder().url(&url).build().unwrap().lock("k").acquire().await.unwrap_err();
+    let error = long_timeouts::builder().url(&url).build().unwrap().lock("k").acquire().await.unwrap_err();
     assert!(error.to_string().contains("connection closed on EVAL"), "{error}");
     assert_eq!(server.keys().await, [""; 0]);
 }
@@ -45,7 +45,7 @@ async fn a_connection_that_breaks_during_the_check_does_not_end_the_check() {
         if hangs_up { Words::new() } else { words }
     };
     let proxy = RewritingProxy::to(server.port(), hangs_up_once).await;
-    let error = LockManager::connect(proxy.url()).await.unwrap_err().to_string();
+    let error = long_timeouts::connect(proxy.url()).await.unwrap_err().to_string();
     assert!(error.contains("GET"), "{error}");
 }
 
@@ -60,7 +60,7 @@ async fn a_check_that_was_skipped_after_hang_ups_runs_on_the_next_connection() {
     let proxy = RewritingProxy::to(server.port(), hangs_up_twice).await;
     let log = Warnings::default();
     let _guard = set_default(log.clone());
-    let locks = LockManager::connect(proxy.url()).await.unwrap();
+    let locks = long_timeouts::connect(proxy.url()).await.unwrap();
     assert!(!log.take().concat().contains("allkeys-lru"), "the check was skipped");
     server.close_connections().await;
     works(&locks).await;
@@ -73,9 +73,9 @@ async fn waiters_poll_behind_a_proxy_that_hangs_up_on_a_command_of_theirs() {
         let server = RedisServer::start();
         let proxy = hangs_up_on(words, server.port()).await;
         let url = proxy.url();
-        let locks = LockManager::connect(&url).await.unwrap_or_else(|error| panic!("{words:?}: {error}"));
+        let locks = long_timeouts::connect(&url).await.unwrap_or_else(|error| panic!("{words:?}: {error}"));
         works(&locks).await;
-        let elsewhere = LockManager::connect(&url).await.unwrap();
+        let elsewhere = long_timeouts::connect(&url).await.unwrap();
         let held = elsewhere.lock("k").acquire().await.unwrap();
         let waiter = tokio::spawn(locks.lock("k").wait(SOON).acquire());
         sleep(Duration::from_millis(200)).await;

@@ -10,14 +10,15 @@ use tokio::{
 };
 
 use super::{SOON, fault, lazy, own_releases, wait_in_queue, works};
+use crate::quorum::long_timeouts;
 
 /// The rules are changed while a lock is held.
 #[tokio::test]
 async fn an_error_names_the_command_that_the_user_must_not_run() {
     let server = RedisServer::start();
     server.command::<()>(&["ACL", "SETUSER", "app", "on", ">pw", "~*", "+@all"]).await;
-    let locks = LockManager::connect(format!("redis://app:pw@127.0.0.1:{}/", server.port())).await.unwrap();
-    let guard = locks.lock("order:42").ttl(Duration::from_millis(200)).acquire().await.unwrap();
+    let locks = long_timeouts::connect(format!("redis://app:pw@127.0.0.1:{}/", server.port())).await.unwrap();
+    let guard = locks.lock("order:42").ttl(Duration::from_secs(600)).acquire().await.unwrap();
     for command in own_releases(&server).await.into_iter().chain(["eval", "evalsha"]) {
         server.command::<()>(&["ACL", "SETUSER", "app", &format!("-{command}")]).await;
     }
@@ -27,6 +28,8 @@ async fn an_error_names_the_command_that_the_user_must_not_run() {
         "{error}"
     );
     assert!(error.to_string().contains("NOPERM") && error.to_string().contains("eval"), "{error}");
+    // A release only counts as failed once its lease has expired.
+    let _ = locks.lock("brief").ttl(Duration::from_millis(200)).run(async {}).await;
     eventually(SOON, || async { locks.failed_releases() == 1 }).await;
 }
 
@@ -35,15 +38,15 @@ async fn missing_or_wrong_credentials_are_refused() {
     let server = RedisServer::start_with(&["--requirepass", "s3cret"]);
     let with = |login: &str| format!("redis://{login}127.0.0.1:{}/", server.port());
     assert_eq!(fault(&lazy(&with(""))).await, StoreErrorKind::Refused);
-    let error = LockManager::connect(with(":hunter2@")).await.unwrap_err();
+    let error = long_timeouts::connect(with(":hunter2@")).await.unwrap_err();
     assert!(!format!("{error} {error:?}").contains("hunter2"));
-    works(&LockManager::connect(with(":s3cret@")).await.unwrap()).await;
+    works(&long_timeouts::connect(with(":s3cret@")).await.unwrap()).await;
 }
 
 #[tokio::test]
 async fn a_database_that_the_server_does_not_have_is_named_as_the_cause() {
     let server = RedisServer::start();
-    let error = LockManager::connect(format!("{}99", server.url())).await.unwrap_err().to_string();
+    let error = long_timeouts::connect(format!("{}99", server.url())).await.unwrap_err().to_string();
     assert!(
         error.contains("rejected the connection") && error.contains("DB index is out of range"),
         "{error}"
@@ -55,7 +58,7 @@ async fn a_server_that_has_as_many_clients_as_it_allows_is_named_as_the_cause() 
     let server = RedisServer::start();
     let _client = TcpStream::connect(("127.0.0.1", server.port())).await.unwrap();
     server.command::<()>(&["CONFIG", "SET", "maxclients", "1"]).await;
-    let LockError::Store { source, .. } = LockManager::connect(&server.url()).await.unwrap_err() else {
+    let LockError::Store { source, .. } = long_timeouts::connect(&server.url()).await.unwrap_err() else {
         panic!("not an error of the store");
     };
     let text = source.to_string();
@@ -78,8 +81,12 @@ async fn a_full_server_is_waited_for_and_not_taken_for_a_wrong_password() {
     for (password, login) in [(&["--requirepass", "s3cret"][..], ":s3cret@"), (&[], "")] {
         let server = RedisServer::start_with(password);
         let url = format!("redis://{login}127.0.0.1:{}/", server.port());
-        let mut admin = redis::Client::open(&*url).unwrap().get_multiplexed_async_connection().await.unwrap();
-        let locks = LockManager::builder().url(url).ttl(Duration::from_secs(60)).connect().await.unwrap();
+        let mut admin = redis::Client::open(&*url)
+            .unwrap()
+            .get_multiplexed_async_connection_with_config(&long_timeouts::config())
+            .await
+            .unwrap();
+        let locks = long_timeouts::builder().url(url).ttl(Duration::from_secs(60)).connect().await.unwrap();
         let held = locks.lock("k").acquire().await.unwrap();
         let waiter = wait_in_queue(&server, &locks).await;
         for words in
@@ -95,7 +102,7 @@ async fn a_full_server_is_waited_for_and_not_taken_for_a_wrong_password() {
             assert!(text.contains("`maxclients`") || text.contains("max number of clients"), "{text}");
             assert!(source.is_transient(), "{error:?}");
         }
-        order(&mut admin, "CONFIG SET maxclients 10000").await;
+        order(&mut admin, "CONFIG SET maxclients 100").await;
         in_time(SOON, waiter).await.unwrap().release().await.unwrap();
     }
 }
@@ -113,7 +120,7 @@ async fn a_release_goes_on_after_a_refusal() {
     let server = RedisServer::start();
     server.command::<()>(&["ACL", "SETUSER", "app", "on", ">pw", "~*", "&*", "+@all"]).await;
     let url = format!("redis://app:pw@127.0.0.1:{}/", server.port());
-    let locks = LockManager::builder().url(url).ttl(Duration::from_secs(60)).connect().await.unwrap();
+    let locks = long_timeouts::builder().url(url).ttl(Duration::from_secs(60)).connect().await.unwrap();
     let guard = locks.lock("k").acquire().await.unwrap();
     server.command::<()>(&["ACL", "SETUSER", "app", "off"]).await;
     server.close_connections().await;
@@ -133,7 +140,7 @@ async fn a_demotion_while_replicas_are_waited_for_ends_no_call_that_waits() {
     let server = RedisServer::start_with(&["--repl-diskless-sync-delay", "0"]);
     let replica = RedisServer::start_with(&["--replicaof", "127.0.0.1", &server.port().to_string()]);
     eventually(SOON, async || server.replicas().await == 1).await;
-    let builder = LockManager::builder().url(server.url()).replicas(1).response_timeout(SOON * 2);
+    let builder = long_timeouts::builder().url(server.url()).replicas(1).response_timeout(SOON * 2);
     let locks = builder.connect().await.unwrap();
     // From now on the server has the scripts, and the pool a connection.
     works(&locks).await;
@@ -150,7 +157,7 @@ async fn a_demotion_while_replicas_are_waited_for_ends_no_call_that_waits() {
 #[tokio::test]
 async fn a_server_out_of_memory_refuses_grants_and_still_renews_and_releases() {
     let server = RedisServer::start();
-    let locks = LockManager::connect(server.url()).await.unwrap();
+    let locks = long_timeouts::connect(server.url()).await.unwrap();
     let guard = locks.lock("held").acquire().await.unwrap();
     server.command::<()>(&["CONFIG", "SET", "maxmemory", "1"]).await;
     assert_eq!(fault(&locks).await, StoreErrorKind::Unavailable);
@@ -165,7 +172,7 @@ async fn a_server_out_of_memory_refuses_grants_and_still_renews_and_releases() {
 #[tokio::test]
 async fn a_replica_without_the_key_does_not_count_as_a_lost_lease() {
     let server = RedisServer::start();
-    let locks = LockManager::connect(server.url()).await.unwrap();
+    let locks = long_timeouts::connect(server.url()).await.unwrap();
     let guard = locks.lock("k").acquire().await.unwrap();
     server.command::<u8>(&["DEL", "lock:k"]).await;
     server.demote().await;
@@ -233,7 +240,7 @@ async fn a_shutdown_is_held_up_by_a_refusal_for_seconds_only() {
     let server = RedisServer::start();
     server.command::<()>(&["ACL", "SETUSER", "app", "on", ">pw", "~*", "&*", "+@all"]).await;
     let url = format!("redis://app:pw@127.0.0.1:{}/", server.port());
-    let locks = LockManager::builder().url(url).ttl(Duration::from_secs(3600)).connect().await.unwrap();
+    let locks = long_timeouts::builder().url(url).ttl(Duration::from_secs(3600)).connect().await.unwrap();
     let guard = locks.lock("k").acquire().await.unwrap();
     server.command::<()>(&["ACL", "SETUSER", "app", "off"]).await;
     server.close_connections().await;

@@ -3,7 +3,8 @@
 use distlock::LockManager;
 use test_support::RedisServer;
 
-use super::{certificates::Authority, key_is_handed_over, patient};
+use super::{certificates::Authority, key_is_handed_over};
+use crate::quorum::long_timeouts;
 
 async fn works(locks: &LockManager) {
     locks.lock("k").acquire().await.unwrap().release().await.unwrap();
@@ -18,7 +19,7 @@ async fn sentinels_and_server_have_certificates_of_their_own() {
     let port = server.port.to_string();
     sentinel.server.command::<()>(&["SENTINEL", "MONITOR", "orders", "127.0.0.1", &port, "1"]).await;
     let url = format!("rediss-sentinel://127.0.0.1:{}/orders", sentinel.port);
-    let builder = || patient().url(&url).tls(of_server.client());
+    let builder = || long_timeouts::builder().url(&url).tls(of_server.client());
     let connect = async || builder().sentinel_tls(of_sentinel.client()).connect().await.unwrap();
     key_is_handed_over(&server.server, &connect().await, &connect().await).await;
     let error = builder().connect().await.unwrap_err().to_string();
@@ -27,6 +28,6 @@ async fn sentinels_and_server_have_certificates_of_their_own() {
     let plain = RedisServer::start_sentinel();
     plain.command::<()>(&["SENTINEL", "MONITOR", "orders", "127.0.0.1", &port, "1"]).await;
     let url = format!("rediss-sentinel://127.0.0.1:{}/orders?sentinel_tls=no", plain.port());
-    let locks = patient().url(url).tls(of_server.client()).connect().await.unwrap();
+    let locks = long_timeouts::builder().url(url).tls(of_server.client()).connect().await.unwrap();
     works(&locks).await;
 }

@@ -3,16 +3,17 @@
 
 use std::time::Duration;
 
-use distlock::{CheckSubject, LockError, LockManager};
+use distlock::{CheckSubject, LockError};
 use test_support::{RedisServer, RewritingProxy, Words, eventually};
 
 use tracing::subscriber::set_default;
 
 use super::{SOON, lazy, own_releases, renews_by_set, warnings::Warnings, works};
+use crate::quorum::long_timeouts;
 
 /// The reason why `connect` refuses the server.
 async fn refusal(url: &str) -> String {
-    let error = LockManager::connect(url).await.expect_err("the server is not fit for locks");
+    let error = long_timeouts::connect(url).await.expect_err("the server is not fit for locks");
     assert!(matches!(&error, LockError::Config { key, .. } if key.is_empty()), "{error}");
     error.to_string()
 }
@@ -105,7 +106,7 @@ async fn a_server_that_keeps_fewer_promises_than_redis_is_named_once() {
         let proxy = edited(&server, text, by).await;
         let log = Warnings::default();
         let _guard = set_default(log.clone());
-        let locks = LockManager::connect(proxy.url()).await.unwrap();
+        let locks = long_timeouts::connect(proxy.url()).await.unwrap();
         works(&locks).await;
         let told = log.take();
         assert_eq!(told.iter().filter(|warning| warning.contains(finding)).count(), 1, "{by}: {told:?}");
@@ -117,8 +118,8 @@ async fn a_server_that_keeps_fewer_promises_than_redis_is_named_once() {
 async fn waiters_poll_on_garnet() {
     let server = RedisServer::start();
     let proxy = edited(&server, "tcp_port", "garnet_version:1.0.62\\ntcp_port").await;
-    let holder = LockManager::connect(proxy.url()).await.unwrap();
-    let locks = LockManager::connect(proxy.url()).await.unwrap();
+    let holder = long_timeouts::connect(proxy.url()).await.unwrap();
+    let locks = long_timeouts::connect(proxy.url()).await.unwrap();
     let held = holder.lock("k").acquire().await.unwrap();
     let (published, sets) = (server.calls(&["publish"]).await, server.calls(&["set"]).await);
     let waiter = tokio::spawn(locks.lock("k").wait(SOON).acquire());
@@ -137,8 +138,8 @@ async fn waiters_poll_on_garnet() {
 async fn a_failover_delay_is_refused_where_a_failover_does_not_show() {
     let server = RedisServer::start();
     let proxy = edited(&server, "tcp_port", "dragonfly_version:df-v1.38.0\\ntcp_port").await;
-    works(&LockManager::connect(proxy.url()).await.unwrap()).await;
-    let builder = LockManager::builder().url(proxy.url()).failover_delay(Duration::from_secs(60));
+    works(&long_timeouts::connect(proxy.url()).await.unwrap()).await;
+    let builder = long_timeouts::builder().url(proxy.url()).failover_delay(Duration::from_secs(60));
     let error = builder.connect().await.unwrap_err();
     assert!(matches!(error, LockError::Config { .. }), "{error}");
     assert!(
@@ -158,7 +159,7 @@ async fn a_command_that_is_needed_and_forbidden_is_named_before_anything_is_take
         server.command::<()>(&user.chain(rules.iter().map(String::as_str)).collect::<Vec<_>>()).await;
         let url = format!("redis://app:pw@127.0.0.1:{}/", server.port());
         if command == "pexpire" && renews_by_set(&server).await {
-            works(&LockManager::connect(&url).await.unwrap()).await;
+            works(&long_timeouts::connect(&url).await.unwrap()).await;
             continue;
         }
         for text in [refusal(&url).await, refusal_of_a_lock(&url).await] {
@@ -200,13 +201,13 @@ async fn a_server_that_refuses_scripts_with_publish_takes_and_gives_back_locks()
     };
     let proxy = RewritingProxy::to(server.port(), refuses).await;
     let url = proxy.url();
-    let locks = LockManager::connect(&url).await.unwrap();
+    let locks = long_timeouts::connect(&url).await.unwrap();
     for _ in 0..2 {
         works(&locks).await;
         assert!(server.keys().await.is_empty());
     }
     let held = locks.lock("k").acquire().await.unwrap();
-    let elsewhere = LockManager::connect(&url).await.unwrap();
+    let elsewhere = long_timeouts::connect(&url).await.unwrap();
     let waiter = tokio::spawn(elsewhere.lock("k").wait(SOON).acquire());
     tokio::time::sleep(Duration::from_millis(100)).await;
     held.renew().await.unwrap();
@@ -222,7 +223,7 @@ async fn questions_that_the_server_forbids_are_no_errors() {
     for rule in rules {
         server.command::<()>(&["ACL", "SETUSER", "default", rule]).await;
     }
-    works(&LockManager::connect(server.url()).await.unwrap()).await;
+    works(&long_timeouts::connect(server.url()).await.unwrap()).await;
 }
 
 /// The key of the check is not among those that the user may touch, which proves nothing.
@@ -230,7 +231,8 @@ async fn questions_that_the_server_forbids_are_no_errors() {
 async fn a_user_who_may_touch_few_keys_is_not_refused() {
     let server = RedisServer::start();
     server.command::<()>(&["ACL", "SETUSER", "app", "on", ">pw", "~lock:order:*", "&*", "+@all"]).await;
-    works(&LockManager::connect(format!("redis://app:pw@127.0.0.1:{}/", server.port())).await.unwrap()).await;
+    works(&long_timeouts::connect(format!("redis://app:pw@127.0.0.1:{}/", server.port())).await.unwrap())
+        .await;
 }
 
 #[tokio::test]
@@ -238,7 +240,7 @@ async fn the_check_leaves_nothing_and_changes_nothing() {
     let server = RedisServer::start();
     let before: String = server.command(&["INFO", "persistence"]).await;
     let changes = |info: &str| info.lines().find(|line| line.starts_with("rdb_changes")).map(str::to_owned);
-    LockManager::connect(server.url()).await.unwrap();
+    long_timeouts::connect(server.url()).await.unwrap();
     let after: String = server.command(&["INFO", "persistence"]).await;
     assert!(server.keys().await.is_empty());
     assert_eq!(changes(&before), changes(&after));
@@ -252,7 +254,7 @@ async fn a_node_of_a_quorum_that_is_not_fit_for_locks_is_refused_and_named() {
     }
     let hosts = servers.each_ref().map(|server| format!("127.0.0.1:{}", server.port()));
     let url = format!("redlock://{}", hosts.join(","));
-    let error = LockManager::builder().url(&url).restart_delay(Duration::ZERO).connect().await.unwrap_err();
+    let error = long_timeouts::builder().url(&url).restart_delay(Duration::ZERO).connect().await.unwrap_err();
     let text = error.to_string();
     assert!(matches!(error, LockError::Config { .. }), "{text}");
     assert!(text.contains("EVALSHA") && text.contains(&hosts[1]), "{text}");
@@ -262,7 +264,7 @@ async fn a_node_of_a_quorum_that_is_not_fit_for_locks_is_refused_and_named() {
 #[tokio::test]
 async fn a_new_connection_to_a_replica_is_found_out_before_a_command_is_sent() {
     let server = RedisServer::start();
-    let locks = LockManager::connect(server.url()).await.unwrap();
+    let locks = long_timeouts::connect(server.url()).await.unwrap();
     server.demote().await;
     server.close_connections().await;
     let sets = async || -> Option<String> {

@@ -5,7 +5,7 @@ use std::{env, time::Duration};
 
 use distlock::{CheckState, LockManager, LockManagerBuilder, store::RedisStore};
 use futures_util::future::join_all;
-use test_support::{FakeDns, RedisCluster, RedisServer, eventually, in_time};
+use test_support::{FakeDns, RedisServer, eventually, in_time};
 use tokio::{
     io::copy_bidirectional,
     net::{TcpListener, TcpStream},
@@ -13,7 +13,8 @@ use tokio::{
     time::sleep,
 };
 
-use super::{certificates::Authority, lazy, patient, works};
+use super::{certificates::Authority, works};
+use crate::quorum::long_timeouts;
 
 const LONG: Duration = Duration::from_secs(60);
 const NEVER: Duration = Duration::from_secs(86_400);
@@ -62,6 +63,11 @@ async fn locks_work(
     );
 }
 
+/// Returns a manager with the default timeouts, which are shorter than a slow lookup.
+fn with_defaults(url: &str) -> LockManager {
+    LockManager::builder().url(url).build().unwrap()
+}
+
 fn at(url: String) -> impl Fn() -> LockManagerBuilder {
     move || LockManager::builder().url(&url)
 }
@@ -89,14 +95,20 @@ async fn locks_work_with_tls() {
     let authority = Authority::new();
     let (tls, client) = (authority.server("locks.test"), authority.client());
     let builder = at(format!("rediss://locks.test:{}", tls.port));
-    locks_work(&dns, || builder().tls(client.clone()), tls.server.close_connections()).await;
+    // A handshake can take seconds on a busy machine. The lookup still has to outlast the timeout.
+    let timeout = FakeDns::SLOW * 4 / 5;
+    let with_tls = || builder().tls(client.clone()).connect_timeout(timeout).response_timeout(timeout);
+    locks_work(&dns, with_tls, tls.server.close_connections()).await;
 
     // The certificate is still checked against the server name, and that name is not looked up.
     let other = format!("rediss://other.test:{}", tls.port);
-    let error = patient().url(&other).tls(client.clone()).connect().await.unwrap_err();
+    let error = long_timeouts::builder().url(&other).tls(client.clone()).connect().await.unwrap_err();
     assert!(error.to_string().contains("certificate"), "{error}");
     let lookups = dns.lookups("locks.test");
-    works(&patient().url(&other).tls(client.server_name("locks.test")).connect().await.unwrap()).await;
+    works(
+        &long_timeouts::builder().url(&other).tls(client.server_name("locks.test")).connect().await.unwrap(),
+    )
+    .await;
     assert_eq!(dns.lookups("locks.test"), lookups);
 }
 
@@ -118,7 +130,7 @@ async fn locks_work_with_a_sentinel_that_reports_a_name() {
 #[tokio::test]
 async fn locks_work_on_a_cluster_whose_nodes_have_names() {
     let Some(dns) = in_child().await else { return };
-    let cluster = RedisCluster::start();
+    let cluster = crate::cluster::start_stable();
     let seed = &cluster.servers()[0];
     // Redis 6.2 cannot announce names, so there only the seed has one.
     if !seed.command::<String>(&["INFO", "server"]).await.contains("redis_version:6.") {
@@ -198,7 +210,11 @@ async fn a_name_that_has_moved_is_followed() {
         let url = format!("redis://{name}:{}", new.port());
         let locks_on = async |server: &RedisServer| {
             // What counts as a slow lookup depends on `connect_timeout`, and a busy host must not make the fast one slow.
-            let locks = if delay.is_zero() { patient().url(&url).build().unwrap() } else { lazy(&url) };
+            let locks = if delay.is_zero() {
+                long_timeouts::builder().url(&url).build().unwrap()
+            } else {
+                with_defaults(&url)
+            };
             let guard = locks.lock("k").wait(LONG).acquire().await.unwrap();
             let is_there = server.has("lock:k").await;
             guard.release().await.unwrap();
@@ -248,7 +264,7 @@ async fn a_timeout_names_the_lookup_that_never_returns() {
     );
 
     dns.respond("127.0.0.1", Duration::ZERO);
-    lazy(&urls[0]).lock("k").wait(LONG).run(async {}).await.unwrap();
+    with_defaults(&urls[0]).lock("k").wait(LONG).run(async {}).await.unwrap();
 }
 
 #[tokio::test]
@@ -277,7 +293,7 @@ async fn other_failures_are_not_blamed_on_a_slow_lookup() {
     assert!(message.contains("timed out connecting") && message.contains("connect_timeout"), "{message}");
 
     dns.respond("none", Duration::ZERO);
-    let message = LockManager::connect(url.replace("locks", "missing")).await.unwrap_err().to_string();
+    let message = long_timeouts::connect(url.replace("locks", "missing")).await.unwrap_err().to_string();
     assert!(message.contains("cannot resolve the hostname"), "{message}");
 }
 
@@ -287,7 +303,7 @@ fn a_lookup_outlives_the_runtime_that_started_it() {
     let Some(dns) = runtime().block_on(in_child()) else { return };
     let server = RedisServer::start();
     dns.respond("127.0.0.1", FakeDns::SLOW);
-    let locks = lazy(&format!("redis://locks.test:{}", server.port()));
+    let locks = with_defaults(&format!("redis://locks.test:{}", server.port()));
     let succeeds = |_| runtime().block_on(async { locks.lock("k").run(async {}).await }).is_ok();
     assert!((0..30).any(succeeds));
 }

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use distlock::{LockError, LockManager};
+use distlock::LockError;
 use test_support::{Proxy, RedisServer, eventually, in_time};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, copy},
@@ -10,6 +10,7 @@ use tokio::{
 };
 
 use super::{SOON, works};
+use crate::quorum::long_timeouts;
 
 /// Bytes that are sent to the client once, in front of the next reply.
 type Stray = Arc<Mutex<&'static str>>;
@@ -42,11 +43,11 @@ async fn inserting(stray: Stray, server: u16) -> u16 {
 /// Acquires a free key and then a held key, and inserts `stray` in front of the two replies. Returns whether
 /// the free key was acquired.
 async fn a_held_key_is_not_granted_after(stray: &'static str, server: &RedisServer) -> bool {
-    let holder = LockManager::connect(server.url()).await.unwrap();
+    let holder = long_timeouts::connect(server.url()).await.unwrap();
     let held = holder.lock("held").acquire().await.unwrap();
     let next = Stray::default();
     let proxy = Proxy::to(inserting(Arc::clone(&next), server.port()).await).await;
-    let locks = LockManager::connect(proxy.url() + "?response_timeout=1m").await.unwrap();
+    let locks = long_timeouts::connect(proxy.url()).await.unwrap();
     proxy.let_requests_flow(false);
     let free = tokio::spawn(locks.lock("free").acquire());
     let second = tokio::spawn(locks.lock("held").acquire());

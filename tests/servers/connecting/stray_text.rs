@@ -125,7 +125,7 @@ async fn a_directory_keeps_the_characters_that_are_part_of_its_name() {
 #[tokio::test]
 async fn an_encoded_character_is_part_of_the_namespace_on_every_store() {
     let (directory, redis, postgres) = (TempDir::new(), RedisServer::start(), PostgresServer::start());
-    let builder = |url: String| LockManager::builder().url(url).response_timeout(SOON);
+    let builder = |url: String| LockManager::builder().url(url).connect_timeout(SOON).response_timeout(SOON);
     for url in [directory.lock_url(), redis.url(), postgres.url()] {
         for (written, namespace) in
             [("shop %23 prod", "shop # prod"), ("shop%3Fttl=10s", "shop?ttl=10s"), ("shop%0D", "shop\r")]

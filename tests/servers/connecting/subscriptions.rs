@@ -5,11 +5,12 @@ use std::sync::{
     atomic::{AtomicU32, Ordering},
 };
 
-use distlock::{CheckState, CheckSubject, LockManager};
+use distlock::{CheckState, CheckSubject};
 use test_support::{RedisServer, RewritingProxy, Words, eventually, in_time};
 use tracing::subscriber::set_default;
 
 use super::{SOON, key_is_handed_over, warnings::Warnings};
+use crate::quorum::long_timeouts;
 
 /// Waits twice behind a proxy that rewrites SUBSCRIBE. Returns how often SUBSCRIBE was sent.
 async fn waiters_poll_if_subscribe_becomes(rewrite: fn(Words) -> Words, cause: &str) -> u32 {
@@ -27,8 +28,8 @@ async fn waiters_poll_if_subscribe_becomes(rewrite: fn(Words) -> Words, cause: &
     .await;
     let log = Warnings::default();
     let _guard = set_default(log.clone());
-    let holder = LockManager::connect(server.url()).await.unwrap();
-    let locks = LockManager::connect(proxy.url()).await.unwrap();
+    let holder = long_timeouts::connect(server.url()).await.unwrap();
+    let locks = long_timeouts::connect(proxy.url()).await.unwrap();
     for key in ["first", "second"] {
         let held = holder.lock(key).acquire().await.unwrap();
         polls.store(0, Ordering::Relaxed);
@@ -44,7 +45,7 @@ async fn waiters_poll_if_subscribe_becomes(rewrite: fn(Words) -> Words, cause: &
     assert!(warnings.len() == 1 && warnings[0].contains(cause), "{warnings:?}");
 
     // A new manager has not waited, like the manager of `distlock doctor`.
-    let diagnosis = LockManager::connect(proxy.url()).await.unwrap().diagnose().await;
+    let diagnosis = long_timeouts::connect(proxy.url()).await.unwrap().diagnose().await;
     assert_eq!(diagnosis.worst(), Some(CheckState::Weak), "{diagnosis}");
     let finding = &diagnosis.servers[0].check(CheckSubject::Waiters).unwrap().finding;
     assert!(finding.contains("waiters fall back to polling") && finding.contains(cause), "{finding}");
@@ -82,7 +83,7 @@ async fn a_connection_that_breaks_once_on_subscribe_does_not_make_waiters_poll()
     .await;
     let log = Warnings::default();
     let _guard = set_default(log.clone());
-    let holder = LockManager::connect(server.url()).await.unwrap();
-    key_is_handed_over(&server, &holder, &LockManager::connect(proxy.url()).await.unwrap()).await;
+    let holder = long_timeouts::connect(server.url()).await.unwrap();
+    key_is_handed_over(&server, &holder, &long_timeouts::connect(proxy.url()).await.unwrap()).await;
     assert!(!log.take().concat().contains("back to polling"));
 }

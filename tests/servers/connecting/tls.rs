@@ -13,11 +13,12 @@ use super::{
     certificates::{Authority, Identity, TlsServer},
     clients,
     forms::waiters_are_told,
-    key_is_handed_over, patient, works,
+    key_is_handed_over, works,
 };
+use crate::quorum::long_timeouts;
 
 async fn connect(url: &str, tls: Tls) -> Result<LockManager, LockError> {
-    patient().url(url).tls(tls).connect().await
+    long_timeouts::builder().url(url).tls(tls).connect().await
 }
 
 /// Fails to connect. Returns the message of an error that waiting does not mend.
@@ -68,7 +69,7 @@ async fn the_authorities_of_the_platform_are_trusted() {
 #[tokio::test]
 #[ignore = "the test above runs it"]
 async fn in_a_process_that_trusts_the_authority() {
-    works(&patient().url(env::var(URL).unwrap()).connect().await.unwrap()).await;
+    works(&long_timeouts::builder().url(env::var(URL).unwrap()).connect().await.unwrap()).await;
 }
 
 #[tokio::test]
@@ -156,7 +157,7 @@ async fn a_port_with_tls_is_told_apart() {
     let alert = other_service(&[21, 3, 3, 0, 2, 2, 70]).await;
     for address in [format!("127.0.0.1:{}", tls.port), alert] {
         for url in [format!("redis://{address}"), format!("redis://:secret@{address}")] {
-            let error = LockManager::connect(&url).await.unwrap_err().to_string();
+            let error = long_timeouts::connect(&url).await.unwrap_err().to_string();
             assert!(error.contains("`rediss://`"), "{error}");
         }
     }
@@ -188,9 +189,9 @@ async fn a_url_names_the_files_of_certificates() {
     let cert = files.write("the app.pem", &certificate).replace(' ', "%20");
     let key = files.write("app.key", &key);
     let url = format!("{}?cacert={ca}&cert={cert}&key={key}&sni=redis.internal", tls.url());
-    let locks = patient().url(&url).connect().await.unwrap();
+    let locks = long_timeouts::builder().url(&url).connect().await.unwrap();
     key_is_handed_over(&tls.server, &locks, &locks).await;
-    let refused = |url: &str| patient().url(url).build().unwrap_err().to_string();
+    let refused = |url: &str| long_timeouts::builder().url(url).build().unwrap_err().to_string();
     for (url, file, cause) in [
         (url.replace("ca.pem", "no.pem"), "no.pem`", "No such file"),
         (url.replace("app.key", "ca.pem"), "ca.pem`", "BEGIN PRIVATE KEY"),
@@ -202,7 +203,7 @@ async fn a_url_names_the_files_of_certificates() {
         let error = refused(&url);
         assert!(error.contains(file) && error.contains(cause), "{error}");
     }
-    let error = patient().url(url).tls(Tls::new()).build().unwrap_err().to_string();
+    let error = long_timeouts::builder().url(url).tls(Tls::new()).build().unwrap_err().to_string();
     assert!(error.contains("both `.tls(..)` and URL parameters"), "{error}");
 }
 

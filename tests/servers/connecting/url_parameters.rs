@@ -9,6 +9,7 @@ use super::{
     Directory,
     certificates::{Authority, Identity},
 };
+use crate::quorum::long_timeouts;
 
 /// All URLs, without parameters.
 const URLS: &[&str] = &[
@@ -128,7 +129,8 @@ fn each_setting_of_a_url_is_the_builders_setting_of_the_same_name() {
 async fn a_setting_of_one_server_is_refused_where_it_would_be_ignored() {
     let server = RedisServer::start();
     let connection = redis::Client::open(server.url()).unwrap();
-    let connection = connection.get_multiplexed_async_connection().await.unwrap();
+    let connection =
+        connection.get_multiplexed_async_connection_with_config(&long_timeouts::config()).await.unwrap();
     let stores = || {
         let of_urls = ["redlock://a,b,c", "redis-cluster://a,b", "memory://"];
         let of_urls = of_urls.map(|url| LockManager::builder().url(url));
@@ -153,7 +155,7 @@ async fn a_setting_of_one_server_is_refused_where_it_would_be_ignored() {
 async fn every_connection_speaks_the_newer_protocol() {
     let server = RedisServer::start();
     for parameter in ["", "?protocol=resp2", "?protocol=resp3"] {
-        let locks = LockManager::connect(format!("{}{parameter}", server.url())).await.unwrap();
+        let locks = long_timeouts::connect(format!("{}{parameter}", server.url())).await.unwrap();
         let _held = locks.lock("order:42").acquire().await.unwrap();
         let clients: String = server.command(&["CLIENT", "LIST"]).await;
         let of_locks = clients.lines().find(|client| client.contains("cmd=set")).unwrap();

@@ -7,6 +7,7 @@ use test_support::RedisServer;
 use tracing::subscriber::set_default;
 
 use super::{warnings::Warnings, works};
+use crate::quorum::long_timeouts;
 
 fn builder(url: &str) -> LockManagerBuilder {
     LockManager::builder().url(url)
@@ -172,12 +173,12 @@ fn a_path_to_a_socket_is_absolute() {
 async fn a_urls_parameters_are_settings_of_the_manager() {
     let server = RedisServer::start();
     let url = format!("{}?namespace=shop&ttl=5s&db=3", server.url());
-    let locks = LockManager::connect(url).await.unwrap();
+    let locks = long_timeouts::connect(url).await.unwrap();
     let guard = locks.lock("k").acquire().await.unwrap();
     assert!(guard.remaining() <= Duration::from_secs(5), "{:?}", guard.remaining());
     let databases: String = server.command(&["INFO", "keyspace"]).await;
     assert!(databases.contains("db3:keys=1"), "{databases}");
-    let others = LockManager::connect(format!("{}3?namespace=shop", server.url())).await.unwrap();
+    let others = long_timeouts::connect(format!("{}3?namespace=shop", server.url())).await.unwrap();
     assert!(others.lock("k").try_acquire().await.unwrap().is_none());
     guard.release().await.unwrap();
 }
@@ -186,17 +187,17 @@ async fn a_urls_parameters_are_settings_of_the_manager() {
 async fn credentials_may_be_parameters() {
     let server = RedisServer::start_with(&["--user", "app", "on", ">secret", "~*", "&*", "+@all"]);
     let refused = format!("{}?user=app&pass=hunter2", server.url());
-    let error = LockManager::connect(refused).await.unwrap_err().to_string();
+    let error = long_timeouts::connect(refused).await.unwrap_err().to_string();
     assert!(error.contains("username or password") && !error.contains("hunter2"), "{error}");
     let url = format!("{}?user=app&pass=secret&namespace=a", server.url());
-    let locks = LockManager::connect(url).await.unwrap();
+    let locks = long_timeouts::connect(url).await.unwrap();
     locks.lock("k").acquire().await.unwrap().release().await.unwrap();
 }
 
 #[tokio::test]
 async fn valkey_is_another_name_for_redis() {
     let server = RedisServer::start();
-    let locks = LockManager::connect(server.url().replace("redis://", "valkey://")).await.unwrap();
+    let locks = long_timeouts::connect(server.url().replace("redis://", "valkey://")).await.unwrap();
     let guard = locks.lock("k").acquire().await.unwrap();
     assert!(server.has("lock:k").await);
     guard.release().await.unwrap();
@@ -223,7 +224,7 @@ fn white_space_around_a_url_is_dropped_and_its_scheme_has_no_case() {
 #[tokio::test]
 async fn white_space_behind_a_password_is_dropped() {
     let server = RedisServer::start_with(&["--requirepass", "secret"]);
-    works(&LockManager::connect(format!("{}?pass=secret\r\n", server.url())).await.unwrap()).await;
+    works(&long_timeouts::connect(format!("{}?pass=secret\r\n", server.url())).await.unwrap()).await;
 }
 
 #[test]
@@ -252,14 +253,14 @@ async fn a_namespace_with_encoded_white_space_or_quotes_around_it_is_kept_and_to
         ("%22shop%22", "\"shop\"", r#""\"shop\"""#),
         ("shop%EF%BB%BF", "shop\u{feff}", r#""shop\u{feff}""#),
     ] {
-        let locks = LockManager::connect(format!("{}?namespace={written}", server.url())).await.unwrap();
+        let locks = long_timeouts::connect(format!("{}?namespace={written}", server.url())).await.unwrap();
         let told_of = log.take();
         assert!(told_of.len() == 1 && told_of[0].contains(told), "{told_of:?}");
         let guard = locks.lock("k").acquire().await.unwrap();
         assert!(server.has(&format!("{namespace}:k")).await);
         guard.release().await.unwrap();
     }
-    LockManager::connect(format!("{}?namespace=the+shop&ttl=5s\n", server.url())).await.unwrap();
+    long_timeouts::connect(format!("{}?namespace=the+shop&ttl=5s\n", server.url())).await.unwrap();
     assert_eq!(log.take(), [""; 0]);
 }
 
@@ -286,6 +287,7 @@ const PASSWORD: &str = "hunter2/+%41@:#?&= ~";
 #[tokio::test]
 async fn the_builders_user_name_and_password_are_taken_as_they_are() {
     let server = RedisServer::start();
+    let builder = |url: &str| long_timeouts::builder().url(url);
     let rules = ["ACL", "SETUSER", USER, "on", &format!(">{PASSWORD}"), "~*", "&*", "+@all"];
     server.command::<()>(&rules).await;
     let client = redis::Client::open(server.url()).unwrap();
@@ -295,7 +297,7 @@ async fn the_builders_user_name_and_password_are_taken_as_they_are() {
         builder(&server.url()).username(USER),
         builder(&with_user).username(""),
         builder(&quorum).username(USER),
-        LockManager::builder().client(client).username(USER),
+        long_timeouts::builder().client(client).username(USER),
     ] {
         let locks = builder.password(PASSWORD).connect().await.unwrap();
         let _held = locks.lock("k").acquire().await.unwrap();

@@ -34,7 +34,7 @@ impl Payments {
             is_stopping: Arc::default(),
         };
         for client in 0..4 {
-            let locks = LockManager::connect(url).await.unwrap();
+            let locks = manager(url);
             let (paid, is_stopping) = (Arc::clone(&payments.paid), Arc::clone(&payments.is_stopping));
             payments.clients.spawn(async move {
                 for number in (0..u32::MAX).take_while(|_| !is_stopping.load(Relaxed)) {
@@ -59,7 +59,7 @@ impl Payments {
     pub(crate) async fn assert_none_is_repeated(self) {
         self.is_stopping.store(true, Relaxed);
         in_time(TIMEOUT, self.clients.join_all()).await;
-        let locks = LockManager::connect(&self.url).await.unwrap();
+        let locks = manager(&self.url);
         let paid = self.paid.lock().unwrap().clone();
         let mut repeated = 0;
         for key in &paid {
@@ -67,6 +67,11 @@ impl Payments {
         }
         assert_eq!(repeated, 0, "{repeated} of {} payments were charged again", paid.len());
     }
+}
+
+/// Returns a manager that connects in its first call, whose `wait` covers a slow start.
+fn manager(url: &str) -> LockManager {
+    LockManager::builder().url(url).build().unwrap()
 }
 
 /// Returns whether the payment was charged by this call.

@@ -36,7 +36,7 @@ impl Database {
 
 /// Connects a manager whose requests time out quickly.
 async fn impatient_manager(url: &str) -> LockManager {
-    let locks = builder(url).connect_timeout(SOON).response_timeout(Duration::from_secs(2)).build().unwrap();
+    let locks = builder(url).response_timeout(Duration::from_secs(2)).build().unwrap();
     eventually(SOON, || async { locks.inspect("any").await.is_ok() }).await;
     locks
 }
@@ -53,7 +53,7 @@ async fn a_commit_that_the_standby_has_not_confirmed_is_an_error() {
     let pooler = PgBouncer::start(&db.server, 2);
     let mut stores = Vec::new();
     for (name, url) in [("direct", db.server.url()), ("pooled", pooler.url())] {
-        let store = PostgresStore::open(&format!("{url}?response_timeout=60s")).unwrap();
+        let store = PostgresStore::open(&format!("{url}?connect_timeout=20s&response_timeout=60s")).unwrap();
         stores.push((name, hold(&store, name).await, store));
     }
     db.lose_the_standby().await;
@@ -103,7 +103,10 @@ async fn a_release_does_not_report_an_unconfirmed_record_as_stored() {
 #[tokio::test]
 async fn a_statement_timeout_does_not_turn_synchronous_replication_off() {
     let db = Database::start().await;
-    let url = format!("{}?response_timeout=2s&options=-cstatement_timeout%3D1s", db.server.url());
+    let url = format!(
+        "{}?connect_timeout=20s&response_timeout=2s&options=-cstatement_timeout%3D1s",
+        db.server.url()
+    );
     let store = PostgresStore::open(&url).unwrap();
     let holder = hold(&store, "held").await;
     db.lose_the_standby().await;

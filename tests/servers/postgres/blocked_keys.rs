@@ -122,7 +122,8 @@ async fn while_callers_retry<T>(locks: &LockManager, stuck_keys: usize, work: im
 #[tokio::test]
 async fn many_keys_behind_a_stuck_commit_fail_no_other_key() {
     let db = Database::start().await;
-    let store = PostgresStore::open(&format!("{}?response_timeout=4s", db.server.url())).unwrap();
+    let store =
+        PostgresStore::open(&format!("{}?connect_timeout=20s&response_timeout=4s", db.server.url())).unwrap();
     let holder = hold(&store, "held").await;
     block_keys(&db, 64).await;
 

@@ -46,7 +46,9 @@ impl Database {
 
     /// Opens a store, for tests that control every request. Its first sweep has finished.
     pub(crate) async fn store(&self) -> PostgresStore {
-        let store = PostgresStore::open(&format!("{}?response_timeout=60s", self.server.url())).unwrap();
+        let store =
+            PostgresStore::open(&format!("{}?connect_timeout=20s&response_timeout=60s", self.server.url()))
+                .unwrap();
         for _ in 0..2 {
             store.inspect(&key("any")).await.unwrap();
         }
@@ -102,12 +104,17 @@ impl Database {
 }
 
 pub(crate) fn builder(url: &str) -> LockManagerBuilder {
-    LockManager::builder().url(url).namespace(NAMESPACE).ttl(LONG)
+    LockManager::builder()
+        .url(url)
+        .namespace(NAMESPACE)
+        .ttl(LONG)
+        .connect_timeout(SOON)
+        .response_timeout(SOON * 3)
 }
 
 /// Connects a manager, and waits until its first sweep has finished.
 pub(crate) async fn manager_at(url: &str) -> LockManager {
-    let locks = builder(url).connect_timeout(SOON).response_timeout(SOON * 3).connect().await.unwrap();
+    let locks = builder(url).connect().await.unwrap();
     locks.inspect("any").await.unwrap();
     locks
 }

@@ -6,10 +6,7 @@ use distlock::{LockError, LockManager};
 use test_support::{PostgresServer, Proxy, free_port};
 use tokio::time::sleep;
 
-use super::{
-    SOON,
-    database::{Database, builder, is_busy},
-};
+use super::database::{Database, builder, is_busy};
 
 /// Longer than the worker assumes its connection to be alive. Its clock cannot be advanced from a test.
 const PAUSE: Duration = Duration::from_millis(1100);
@@ -19,7 +16,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 async fn behind_proxy(db: &Database) -> (Proxy, LockManager) {
     let proxy = Proxy::to(db.server.port()).await;
     let builder = builder(&PostgresServer::url_at(proxy.port()));
-    let locks = builder.connect_timeout(SOON).response_timeout(RESPONSE_TIMEOUT).connect().await.unwrap();
+    let locks = builder.response_timeout(RESPONSE_TIMEOUT).connect().await.unwrap();
     // This waits for the first sweep.
     locks.inspect("any").await.unwrap();
     (proxy, locks)

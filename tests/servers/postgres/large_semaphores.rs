@@ -80,6 +80,7 @@ async fn a_full_semaphore_is_read_once_by_an_acquire_and_not_at_all_by_a_release
     for waiter in ["first", "second"] {
         let (reply, rows) = cost(&db, "acquire", waiter, 10_000, "NULL").await;
         assert!(reply.starts_with("busy") && rows <= 10_200, "{rows} rows for {reply}");
+        db.execute("UPDATE distlock.waiters SET expires_at = now() + '1 h'").await;
     }
     let (reply, rows) = cost(&db, "release", "other 9876", 10_000, "9876").await;
     assert!(reply == "yes\nchannel first" && rows <= 4, "{rows} rows for {reply}");

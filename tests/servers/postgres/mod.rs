@@ -48,7 +48,9 @@ async fn the_store_keeps_the_contract() {
     let pooler = PgBouncer::start(&server, 2);
     for url in [server.url(), pooler.url()] {
         // The contract sends hundreds of operations at once, and the timeout includes the time in the queue.
-        let store = PostgresStore::open(&format!("{url}?response_timeout={}s", SOON.as_secs())).unwrap();
+        let store =
+            PostgresStore::open(&format!("{url}?connect_timeout=20s&response_timeout={}s", LONG.as_secs()))
+                .unwrap();
         contract(&store).await;
         holders(&store).await;
         once(&store).await;

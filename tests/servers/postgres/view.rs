@@ -85,6 +85,7 @@ async fn a_role_with_only_select_on_the_view_can_still_read_it_after_an_upgrade(
     let store = db.store().await;
     hold(&store, "held").await;
     enqueue(&store, "held", &OwnerToken::random()).await;
+    db.execute("UPDATE distlock.waiters SET expires_at = now() + '1 h'").await;
     let kept = db.acquire("kept").await;
     let transaction = db.begin(READ_COMMITTED).await;
     transaction.check(&kept.ticket()).await.unwrap();

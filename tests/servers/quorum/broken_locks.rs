@@ -9,7 +9,7 @@ use distlock::{
 use test_support::{eventually, in_time};
 use tokio::time::sleep;
 
-use super::{SOON, nodes_with, quorum, servers};
+use super::{SOON, long_timeouts, nodes_with, quorum, servers};
 
 const TTL: Duration = Duration::from_secs(2);
 
@@ -43,6 +43,7 @@ async fn a_broken_lock_is_lost_and_its_successor_is_alone() {
     let (one, two) = (quorum(&servers).owner("pod-7"), quorum(&servers).owner("pod-8"));
     let (one, two) = (one.ttl(TTL).build().unwrap(), two.ttl(TTL).build().unwrap());
     let hangs = one.lock("k").acquire().await.unwrap();
+    eventually(SOON, async || nodes_with(&servers, "lock:k").await == 3).await;
     let seen = two.inspect("k").await.unwrap().unwrap();
     assert_eq!(
         (seen.label.as_deref(), seen.kind, seen.waiters),
@@ -118,6 +119,11 @@ async fn a_list_has_each_lock_of_a_majority_once_and_outlasts_a_node() {
     for number in 0..20 {
         guards.push(locks.lock(format!("order:{number:02}")).acquire().await.unwrap());
     }
+    // An acquire does not wait for the last node, which the list needs once another node is down.
+    for guard in &guards {
+        let key = format!("lock:{}", guard.key());
+        eventually(SOON, async || nodes_with(&servers, &key).await == 3).await;
+    }
     // A node that was granted something which has no majority.
     servers[0].command::<()>(&["SET", "lock:order:99", "x"]).await;
     for _ in 0..2 {
@@ -145,7 +151,7 @@ async fn a_server_neither_heals_nor_renews_a_broken_owner() {
     let value: String = servers[0].command(&["GET", "lock:k"]).await;
     let seen = locks.inspect("k").await.unwrap().unwrap();
     // A break that has reached one server so far.
-    let first = RedisStore::open(&servers[0].url()).unwrap();
+    let first = RedisStore::open(&long_timeouts::url(&servers[0].url())).unwrap();
     assert!(first.break_lock(&key(), seen.id().unwrap()).await.unwrap());
     assert!(!first.break_lock(&key(), seen.id().unwrap()).await.unwrap());
     sleep(TTL * 2).await;

@@ -1,7 +1,5 @@
 //! Fencing tokens rise, whatever happens to the counters of the nodes.
 
-use std::time::Duration;
-
 use distlock::FencingToken;
 use test_support::{RedisServer, eventually};
 
@@ -16,7 +14,7 @@ async fn tokens_rise(
     let locks = [quorum(&servers).build().unwrap(), quorum(&servers).build().unwrap()];
     let mut last: Option<FencingToken> = None;
     for step in 0..12 {
-        let lock = locks[step % 2].lock("k").wait(Duration::from_secs(5)).fenced();
+        let lock = locks[step % 2].lock("k").wait(SOON).fenced();
         let guard = lock.acquire().await.unwrap();
         let token = guard.fencing_token();
         assert!(token > last, "step {step}: {token:?} after {last:?}");

@@ -32,6 +32,7 @@ async fn a_lease_is_lost_when_a_majority_does_not_answer_within_its_validity() {
     let servers = servers::<5>();
     let locks = quorum(&servers).ttl(Duration::from_secs(2)).build().unwrap();
     let guard = locks.lock("k").acquire().await.unwrap();
+    eventually(SOON, async || nodes_with(&servers, "lock:k").await == 5).await;
     for server in &servers[..2] {
         server.pause();
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use distlock::{LockManager, LockManagerBuilder};
+use distlock::LockManagerBuilder;
 use test_support::RedisServer;
 
 mod broken_locks;
@@ -15,12 +15,14 @@ mod kinds;
 mod late_node;
 mod late_nodes;
 mod leases;
+pub(crate) mod long_timeouts;
 mod restarts;
 mod servers;
 mod standing_runtimes;
 mod successors;
 
-const SOON: Duration = Duration::from_secs(10);
+/// Shorter than the default TTL, so that an expiry cannot pass for a release.
+const SOON: Duration = Duration::from_secs(20);
 /// Longer than any test takes: a call that waits for a node that hangs fails its test.
 const NEVER: Duration = Duration::from_secs(120);
 
@@ -35,7 +37,7 @@ fn url(servers: &[RedisServer]) -> String {
 
 /// Returns the builder of a manager on these servers. A server that has just started is not left out.
 fn quorum(servers: &[RedisServer]) -> LockManagerBuilder {
-    LockManager::builder().url(url(servers)).restart_delay(Duration::ZERO)
+    long_timeouts::builder().url(url(servers)).restart_delay(Duration::ZERO)
 }
 
 /// Returns how many of the servers have the key.

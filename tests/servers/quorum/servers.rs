@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use distlock::{LockError, LockManager, StoreErrorKind};
+use distlock::{LockError, StoreErrorKind};
 use test_support::{Proxy, RedisServer, eventually, in_time};
 
-use super::{NEVER, SOON, nodes_with, quorum, servers, url};
+use super::{NEVER, SOON, long_timeouts, nodes_with, quorum, servers, url};
 
 #[tokio::test]
 async fn a_lock_is_acquired_and_released_on_all_nodes() {
@@ -77,7 +77,7 @@ async fn without_a_majority_a_call_fails_and_names_each_failed_node() {
     }
     eventually(SOON, async || !servers[1].has("lock:k").await).await;
     // The error does not show the password.
-    let refused = LockManager::builder().url(&url).connect().await.unwrap_err().to_string();
+    let refused = long_timeouts::builder().url(&url).connect().await.unwrap_err().to_string();
     assert!(refused.contains("no quorum") && !refused.contains("sesame"), "{refused}");
 }
 
@@ -88,7 +88,7 @@ async fn nodes_that_come_back_take_part_again() {
     for (down, server) in servers.iter_mut().enumerate() {
         server.stop();
         // The majority is the server that was down before and the one that is next.
-        let again = async || locks.lock("k").wait(Duration::from_secs(5)).acquire().await;
+        let again = async || locks.lock("k").wait(SOON).acquire().await;
         again().await.unwrap().release().await.unwrap();
         server.restart();
         let key = format!("back:{down}");
@@ -114,10 +114,10 @@ async fn a_partition_that_heals_leaves_no_key() {
         .map(|proxy| proxy.url().trim_start_matches("redis://").trim_end_matches('/').to_owned())
         .collect();
     let url = format!("redlock://{}", hosts.join(","));
-    let locks = LockManager::builder()
+    let locks = long_timeouts::builder()
         .url(url)
         .restart_delay(Duration::ZERO)
-        .response_timeout(Duration::from_millis(500))
+        .response_timeout(SOON / 4)
         .build()
         .unwrap();
     // Opens all connections: a majority decides without the last one.
@@ -126,7 +126,7 @@ async fn a_partition_that_heals_leaves_no_key() {
     warm.release().await.unwrap();
     // Two nodes get the requests, and their replies do not arrive.
     proxies[..2].iter().for_each(|proxy| proxy.let_replies_flow(false));
-    let error = locks.lock("k").acquire().await.unwrap_err();
+    let error = long_timeouts::skip(SOON, locks.lock("k").acquire()).await.unwrap_err();
     assert!(matches!(&error, LockError::Store { .. }), "{error}");
     eventually(SOON, async || nodes_with(&servers, "lock:k").await >= 2).await;
     proxies[..2].iter().for_each(|proxy| proxy.let_replies_flow(true));
@@ -137,7 +137,7 @@ async fn a_partition_that_heals_leaves_no_key() {
 async fn one_server_under_two_names_is_refused() {
     let servers = servers::<2>();
     let url = format!("{},localhost:{}", url(&servers), servers[0].port());
-    let twice = || LockManager::builder().url(&url).restart_delay(Duration::ZERO);
+    let twice = || long_timeouts::builder().url(&url).restart_delay(Duration::ZERO);
     let error = twice().connect().await.expect_err("three names of two servers");
     let text = error.to_string();
     assert!(matches!(error, LockError::Config { .. }), "{text}");

@@ -42,7 +42,7 @@ fn an_acquire_waits_a_bounded_time_for_the_answers_of_a_runtime_that_stands_stil
     *nodes[0].acquire_lag.lock().unwrap() = NEVER;
     *nodes[2].acquire_lag.lock().unwrap() = Duration::ZERO;
     runtime().block_on(async {
-        let acquire = in_time(Duration::from_secs(2), locks.lock("k").acquire());
+        let acquire = in_time(SOON, locks.lock("k").acquire());
         acquire.await.unwrap().release().await.unwrap();
     });
 }

@@ -4,6 +4,7 @@ use distlock::{LockManager, StoreErrorKind};
 use test_support::{RedisServer, Watched, eventually, free_port};
 
 use super::{SOON, refusal, works};
+use crate::quorum::long_timeouts;
 
 /// Lets a sentinel name a server, whatever the others think.
 async fn watches(sentinel: &RedisServer, server: &RedisServer) {
@@ -29,7 +30,7 @@ async fn sentinels_naming(servers: &[&RedisServer], settings: &[&str]) -> (Vec<R
 async fn the_server_that_most_sentinels_name_is_asked() {
     let (server, other) = (RedisServer::start(), RedisServer::start());
     let (_sentinels, url) = sentinels_naming(&[&other, &server, &server], &[]).await;
-    let locks = LockManager::connect(&url).await.unwrap();
+    let locks = long_timeouts::connect(&url).await.unwrap();
     let guard = locks.lock("k").acquire().await.unwrap();
     assert!(server.has("lock:k").await && !other.has("lock:k").await);
     guard.release().await.unwrap();
@@ -41,7 +42,9 @@ async fn sentinels_that_are_silent_do_not_hold_a_call_up() {
     let (mut sentinels, url) = sentinels_naming(&[&server, &server, &server], &[]).await;
     sentinels[0].pause();
     sentinels[1].stop();
-    works(&LockManager::connect(&url).await.unwrap()).await;
+    // A call that waited for the paused sentinel would miss the deadline.
+    let connect = long_timeouts::builder().url(&url).connect_timeout(SOON * 10).connect();
+    works(&test_support::in_time(SOON, connect).await.unwrap()).await;
     sentinels[0].resume();
 }
 
@@ -57,7 +60,7 @@ async fn a_replica_grants_nothing_whoever_names_it() {
     assert_eq!(kind, Some(StoreErrorKind::ReadOnly), "{text}");
     assert!(replica.keys().await.is_empty());
     // A waiter that asks in the wait queue first is refused as well, until the replica is promoted.
-    let locks = LockManager::builder().url(&url).build().unwrap();
+    let locks = long_timeouts::builder().url(&url).build().unwrap();
     let waiter = tokio::spawn(locks.lock("k").wait(SOON).fenced().acquire());
     tokio::time::sleep(std::time::Duration::from_millis(200)).await;
     assert!(replica.keys().await.is_empty());
@@ -70,7 +73,7 @@ async fn sentinels_have_credentials_of_their_own() {
     let server = RedisServer::start_with(&["--user", "app", "on", ">of-app", "~*", "&*", "+@all"]);
     let (_sentinels, url) = sentinels_naming(&[&server], &[]).await;
     let of_server = url.replace("://", "://app:of-app@");
-    works(&LockManager::connect(&of_server).await.unwrap()).await;
+    works(&long_timeouts::connect(&of_server).await.unwrap()).await;
     let asks = RedisServer::start_sentinel();
     watches(&asks, &server).await;
     let rule = ["ACL", "SETUSER", "finder", "on", ">of-finder", "&*", "+@all"];
@@ -81,7 +84,7 @@ async fn sentinels_have_credentials_of_their_own() {
     assert_eq!(kind, Some(StoreErrorKind::Refused), "{text}");
     assert!(text.contains("sentinel_user") && !text.contains("of-app"), "{text}");
     works(
-        &LockManager::connect(format!("{url}?sentinel_user=finder&sentinel_pass=of-finder")).await.unwrap(),
+        &long_timeouts::connect(format!("{url}?sentinel_user=finder&sentinel_pass=of-finder")).await.unwrap(),
     )
     .await;
 }

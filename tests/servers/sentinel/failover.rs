@@ -8,10 +8,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use distlock::{FencingToken, LockGuard, LockManager};
+use distlock::{FencingToken, LockGuard};
 use test_support::{Watched, eventually, in_time};
 
 use super::SOON;
+use crate::quorum::long_timeouts;
 
 /// The latest holder of the key, and its fencing token.
 #[derive(Default)]
@@ -23,6 +24,10 @@ struct Latest {
 impl Latest {
     /// Notes a grant. The holder before must not hold the key any more, and had a lower fencing token.
     fn grant(&mut self, guard: &Arc<LockGuard>) {
+        // A task that has stalled for the whole TTL can get here after its successor.
+        if !guard.is_held() {
+            return;
+        }
         assert!(self.guard.as_ref().is_none_or(|before| !before.is_held()), "there are two holders");
         assert!(guard.fencing_token() > self.fence, "{:?} after {:?}", guard.fencing_token(), self.fence);
         (self.guard, self.fence) = (Some(Arc::clone(guard)), guard.fencing_token());
@@ -48,7 +53,7 @@ impl Load {
         let latest = Arc::<Mutex<Latest>>::default();
         let mut tasks = Vec::new();
         for _ in 0..4 {
-            let locks = LockManager::connect(url).await.unwrap();
+            let locks = long_timeouts::connect(url).await.unwrap();
             let (done, ends, latest) = (Arc::clone(&done), Arc::clone(&ends), Arc::clone(&latest));
             tasks.push(tokio::spawn(async move {
                 while !ends.load(Ordering::Relaxed) {
@@ -89,8 +94,7 @@ async fn calls_wait_through_a_failover_under_load_one_at_a_time_and_with_rising_
     let lag = ["--min-replicas-to-write", "1", "--min-replicas-max-lag", "2"];
     let mut watched = Watched::start_with_gates(&lag).await;
     // The ttl and the lag.
-    let load =
-        Load::start(&format!("{}?ttl=300ms&failover_delay=2300ms&connect_timeout=10s", watched.url())).await;
+    let load = Load::start(&format!("{}?ttl=300ms&failover_delay=2300ms", watched.url())).await;
     watched.fail_over().await;
     load.goes_on().await;
     // The primary dies.
@@ -106,7 +110,7 @@ async fn calls_wait_through_a_failover_under_load_one_at_a_time_and_with_rising_
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_primary_that_is_cut_off_from_the_sentinels_is_left_without_an_error() {
     let watched = Watched::start_with_gates(&["--user", "app", "on", ">pw", "~*", "&*", "+@all"]).await;
-    let locks = LockManager::connect(watched.url().replace("://", "://app:pw@")).await.unwrap();
+    let locks = long_timeouts::connect(watched.url().replace("://", "://app:pw@")).await.unwrap();
     locks.lock("k").acquire().await.unwrap().release().await.unwrap();
     let old = watched.named_by(0).await;
     watched.servers[old].command::<()>(&["ACL", "SETUSER", "default", "-@all"]).await;

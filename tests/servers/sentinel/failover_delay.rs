@@ -10,15 +10,16 @@ use test_support::{Proxy, RedisServer, Watched, eventually, free_port, in_time};
 use tokio::{runtime::Builder, sync::oneshot};
 
 use super::SOON;
+use crate::quorum::long_timeouts;
 
 const TTL: Duration = Duration::from_secs(10);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lease_that_was_not_replicated_runs_out_before_the_key_is_granted_again() {
     let mut watched = Watched::start_with_gates(&[]).await;
-    let without = LockManager::connect(watched.url()).await.unwrap();
+    let without = long_timeouts::connect(watched.url()).await.unwrap();
     let with =
-        LockManager::builder().url(watched.url()).failover_delay(TTL).ttl(TTL).connect().await.unwrap();
+        long_timeouts::builder().url(watched.url()).failover_delay(TTL).ttl(TTL).connect().await.unwrap();
     let kept = without.lock("kept").ttl(SOON).acquire().await.unwrap();
     for replica in &watched.servers[1..] {
         eventually(SOON, async || replica.has("lock:kept").await).await;
@@ -47,19 +48,19 @@ async fn a_lease_that_was_not_replicated_runs_out_before_the_key_is_granted_agai
 async fn the_delay_counts_from_the_first_meeting_for_all_managers() {
     let server = RedisServer::start();
     let url = format!("{}?failover_delay=3s&ttl=1s", server.url());
-    let connect = || async { LockManager::connect(&url).await.unwrap() };
+    let connect = || async { long_timeouts::connect(&url).await.unwrap() };
+    let start = Instant::now();
     let first = connect().await;
     let error = first.lock("k").acquire().await.unwrap_err();
     let LockError::Store { source, .. } = &error else { panic!("{error}") };
     assert_eq!(source.kind(), StoreErrorKind::Unavailable);
     assert!(error.to_string().contains("failover_delay"), "{error}");
-    let start = Instant::now();
     // A call waits through the delay, although that is longer than its ttl.
     first.lock("k").wait(SOON).acquire().await.unwrap().release().await.unwrap();
     assert!(start.elapsed() > Duration::from_secs(2), "{:?}", start.elapsed());
     // Later managers find the record.
     let later = connect().await;
-    later.lock("k").acquire().await.unwrap().release().await.unwrap();
+    later.lock("k").ttl(Duration::from_secs(3)).acquire().await.unwrap().release().await.unwrap();
     assert_eq!(server.keys().await.len(), 1, "{:?}", server.keys().await);
 }
 
@@ -68,7 +69,7 @@ async fn the_delay_counts_from_the_first_meeting_for_all_managers() {
 async fn a_release_hands_the_key_to_nobody_during_the_delay() {
     let server = RedisServer::start_with(&["--enable-debug-command", "yes"]);
     let proxy = Proxy::to(server.port()).await;
-    let locks = LockManager::connect(format!("{}?failover_delay=2s&ttl=2s", proxy.url())).await.unwrap();
+    let locks = long_timeouts::connect(format!("{}?failover_delay=2s&ttl=2s", proxy.url())).await.unwrap();
     let held = locks.lock("k").wait(SOON).acquire().await.unwrap();
     // A waiter in the queue, whose runtime stands still: it does not ask by itself.
     let (stand_still, stands_still) = oneshot::channel::<()>();
@@ -77,7 +78,7 @@ async fn a_release_hands_the_key_to_nobody_during_the_delay() {
     let url = server.url();
     let waiter = std::thread::spawn(move || {
         let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-        let locks = runtime.block_on(LockManager::connect(url)).unwrap();
+        let locks = runtime.block_on(long_timeouts::connect(url)).unwrap();
         let acquire = runtime.spawn(locks.lock("k").wait(SOON).acquire());
         runtime.block_on(stands_still).unwrap();
         stands.send(()).unwrap();
@@ -116,8 +117,8 @@ async fn the_delay_holds_after_a_manual_failover_and_back_for_a_manager_that_has
     let [first, second] = [(); 2].map(|()| RedisServer::start_with(&["--repl-diskless-sync-delay", "0"]));
     follow(&second, &first).await;
     eventually(SOON, async || first.replicas().await == 1).await;
-    let locks = LockManager::connect(format!("{}?failover_delay=4s&ttl=4s", first.url())).await.unwrap();
-    let other = LockManager::connect(first.url()).await.unwrap();
+    let locks = long_timeouts::connect(format!("{}?failover_delay=4s&ttl=4s", first.url())).await.unwrap();
+    let other = long_timeouts::connect(first.url()).await.unwrap();
     let held = other.lock("warm-up").acquire().await.unwrap();
     let waiter = tokio::spawn(locks.lock("warm-up").wait(SOON).acquire());
     eventually(SOON, async || first.waiters_of("lock:warm-up").await == 1).await;
@@ -128,7 +129,7 @@ async fn the_delay_holds_after_a_manual_failover_and_back_for_a_manager_that_has
     follow(&first, &second).await;
     // The failover back loses this grant.
     first.command::<()>(&["REPLICAOF", "NO", "ONE"]).await;
-    let on_second = LockManager::connect(second.url()).await.unwrap();
+    let on_second = long_timeouts::connect(second.url()).await.unwrap();
     let _holder = on_second.lock("k").ttl(Duration::from_secs(4)).renew(false).acquire().await.unwrap();
     follow(&second, &first).await;
 

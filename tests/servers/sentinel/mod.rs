@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use distlock::{LockError, LockManager, StoreErrorKind};
 
+use crate::quorum::long_timeouts;
+
 mod asking;
 mod failover;
 mod failover_delay;
@@ -16,7 +18,7 @@ const SOON: Duration = Duration::from_secs(30);
 
 /// Does not connect. Returns the kind of the error, which is `None` for `Config`, and its message.
 async fn refusal(url: &str) -> (Option<StoreErrorKind>, String) {
-    match LockManager::connect(url).await.expect_err("the URL leads to no primary") {
+    match long_timeouts::connect(url).await.expect_err("the URL leads to no primary") {
         LockError::Store { source, .. } => (Some(source.kind()), source.to_string()),
         error @ LockError::Config { .. } => (None, error.to_string()),
         error => panic!("{error}"),

@@ -6,6 +6,7 @@ use distlock::{CheckState, CheckSubject, LockError, LockManager, StoreErrorKind}
 use test_support::{RedisServer, eventually, in_time};
 
 use super::SOON;
+use crate::quorum::long_timeouts;
 
 /// A primary with two replicas.
 struct Replicated {
@@ -28,7 +29,7 @@ impl Replicated {
 
     /// A manager that waits for this many replicas, for half a second.
     async fn locks(&self, count: u32) -> LockManager {
-        let url = format!("{}?replicas={count}&response_timeout=1s", self.primary.url());
+        let url = format!("{}?replicas={count}&response_timeout=1s&connect_timeout=20s", self.primary.url());
         LockManager::connect(url).await.unwrap()
     }
 }
@@ -97,7 +98,7 @@ async fn a_server_that_forbids_wait_is_refused_by_name() {
     let server = RedisServer::start();
     server.command::<()>(&["ACL", "SETUSER", "app", "on", ">pw", "~*", "&*", "+@all", "-wait"]).await;
     let url = format!("redis://app:pw@127.0.0.1:{}/?replicas=1", server.port());
-    let error = LockManager::connect(url).await.unwrap_err();
+    let error = long_timeouts::connect(url).await.unwrap_err();
     assert!(matches!(error, LockError::Config { .. }) && error.to_string().contains("`+wait`"), "{error}");
 }
 
@@ -136,13 +137,14 @@ async fn work_is_done_when_the_replicas_have_the_note() {
 async fn a_diagnosis_warns_unless_records_wait_for_every_replica() {
     let servers = Replicated::start().await;
     for (count, state) in [(0, CheckState::Weak), (1, CheckState::Weak), (2, CheckState::Ok)] {
-        let diagnosis = servers.locks(count).await.diagnose().await;
+        let url = format!("{}?replicas={count}", servers.primary.url());
+        let diagnosis = long_timeouts::connect(url).await.unwrap().diagnose().await;
         let check = diagnosis.servers[0].check(CheckSubject::Failover).unwrap();
         assert_eq!(check.state, state, "{}", check.finding);
         let has_advice = check.finding.contains("CLIENT PAUSE") && check.finding.contains("`replicas=2`");
         assert_eq!(has_advice, state == CheckState::Weak, "{}", check.finding);
     }
     let alone = RedisServer::start();
-    let diagnosis = LockManager::connect(alone.url()).await.unwrap().diagnose().await;
+    let diagnosis = long_timeouts::connect(alone.url()).await.unwrap().diagnose().await;
     assert_eq!(diagnosis.servers[0].check(CheckSubject::Failover), None);
 }
