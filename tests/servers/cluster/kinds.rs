@@ -11,7 +11,8 @@ use super::{MINUTE, SOON, connect, is_left_alone, own, shared};
 async fn the_permits_of_any_key_are_granted_and_handed_over() {
     let cluster = shared().await;
     let (one, other) = (connect(cluster).await, connect(cluster).await);
-    for name in ["permits", "{permits}:1", "permits{}", "per\u{1f}mits", "{permits", "1:permits"] {
+    // No other test on the shared cluster may have `seats` in its keys.
+    for name in ["seats", "{seats}:1", "seats{}", "se\u{1f}ats", "{seats", "1:seats"] {
         let lock = one.lock(name).permits(3);
         let mut held = Vec::new();
         for permit in 0..3 {
@@ -26,7 +27,7 @@ async fn the_permits_of_any_key_are_granted_and_handed_over() {
         assert_eq!(held[2].permit(), 1, "{name}");
         assert_eq!(other.inspect_all(name).await.unwrap().len(), 3);
     }
-    is_left_alone(cluster, "permits").await;
+    is_left_alone(cluster, "seats").await;
 }
 
 #[tokio::test]
