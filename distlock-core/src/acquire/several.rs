@@ -6,6 +6,9 @@
 //!
 //! A key may be lost before the last one is granted. The call then releases all keys and starts over, within
 //! its `wait`.
+//!
+//! After its wait, the call continues with the keys that follow the busy key. So a busy key only repeats the requests
+//! of one group, however large the set is.
 
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use tokio::time::Instant;

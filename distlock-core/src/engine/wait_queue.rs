@@ -20,6 +20,16 @@
 //! - A contender that gives up saves its [`WaitState`] in the queue, and the next contender resumes it. The
 //!   last waiter to leave first removes the queue under the lock, and only then takes the saved state. By
 //!   then, no other waiter can take or replace that state.
+//!
+//! # Hand-overs within a runtime
+//!
+//! While another task in the same runtime holds the key, the contender need not send a request at all, because on
+//! Redis the holder's release carries that request along.
+//!
+//! With `fair = false`, the holder passes on the lease itself, as long as more than half of the lease remains. After
+//! a limited number of such hand-overs in a row, the key is released so that other processes get a turn. A polling
+//! process would rarely hit that gap, so on Redis a lease is only passed on if the store queued or registered the
+//! runtime's latest contender. The first contender skips its backoff to find that out.
 
 use std::{
     collections::hash_map::Entry,

@@ -6,6 +6,9 @@
 //!
 //! Each lookup has its own thread. tokio's blocking pool belongs to one runtime, whose shutdown would wait for the
 //! lookup.
+//!
+//! Attempts to connect share the running lookup of a name. If that lookup outlasts the connect timeout, a second one
+//! starts.
 
 use std::{
     collections::BTreeMap,

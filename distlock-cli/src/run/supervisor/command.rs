@@ -1,4 +1,8 @@
 //! Starts the user's command, and sends signals to it and to its descendants.
+//!
+//! In a terminal, the supervisor spawns the witness and the command's process, which inherit the caller's process
+//! group, and then calls `setsid`. Without a terminal, it calls `setsid` first. The user's program only runs after
+//! that, and only if the lease is still valid.
 
 use std::{
     ffi::OsString,

@@ -2,6 +2,9 @@
 //!
 //! A signal for the whole job, such as Ctrl-C, is reported by both the wrapper and the witness, in either order. So a
 //! report from the wrapper waits until the witness has been flushed, and is dropped if the witness had the same signal.
+//!
+//! The witness is also flushed when the command exits, because `--once` must not record a job that handled Ctrl-C and
+//! exited with 0.
 
 use std::{collections::VecDeque, future::pending, io, os::fd::OwnedFd, time::Duration};
 

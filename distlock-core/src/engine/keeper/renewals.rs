@@ -4,6 +4,9 @@
 //! needs a separate connection, which may fail to open if the server is full or the password has changed.
 //! When a renewal fails there, a fallback task on the callers' runtime renews the overdue leases over the
 //! connection that acquired them.
+//!
+//! The background thread's connection is opened at the first renewal. Connections are opened in a separate task, so a
+//! renewal that times out does not abort a slow connection attempt.
 
 use std::{
     collections::{BTreeMap, VecDeque},

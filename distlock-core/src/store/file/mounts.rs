@@ -1,4 +1,6 @@
 //! Finds the file system of a directory, and knows which file systems are unsuitable for locks.
+//!
+//! A store looks its mount up once, in `/proc/self/mountinfo`, or with `statfs` on macOS.
 
 use std::{
     fs,

@@ -10,6 +10,9 @@
 //!
 //! **The descriptor is only ever closed, and never unlocked.** An unlock would also apply to every process that shares
 //! the descriptor, such as the parent of a forked child.
+//!
+//! A store sets its file's modification time to beyond the expiry of its marked leases. Each new store deletes the
+//! unlocked files whose time has passed.
 
 use std::{
     fmt,

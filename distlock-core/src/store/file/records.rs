@@ -2,6 +2,10 @@
 //!
 //! They are not in the shards, so they do not slow locks down, and syncing one blocks nobody. A record only changes
 //! while its key's shard is locked, and always as a whole, so reading one needs no lock.
+//!
+//! A call with `once` reads the completion record after its grant. If the key is held and has no record, that read
+//! also writes and deletes `records/XX/probe`, so the call fails before its work if no record could be stored. A
+//! wrapping store cannot lose this check, because it has to forward `done`.
 
 use std::{
     fs,

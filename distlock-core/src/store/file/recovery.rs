@@ -1,6 +1,9 @@
 //! Repairs what an ordinary host does to the lock directory: a disk that fills up, and a cleaner of old files.
 //!
 //! Nothing here runs before an operation has failed, so it costs a healthy directory nothing.
+//!
+//! An operation that finds the disk full deletes expired records of all shards, and is repeated unless it was writing
+//! a shard.
 
 use std::time::{Duration, Instant};
 

@@ -2,6 +2,9 @@
 //!
 //! A process can be killed in the middle of a large write. So a new body goes where it does not overlap the current
 //! one, and a small write of the header then switches to it.
+//!
+//! On Linux, a damaged shard is reset if its header does not have this boot's ID, and the file was modified before
+//! this boot began or more than a minute in the future.
 
 use std::{
     fs::{self, File, TryLockError},

@@ -3,6 +3,10 @@
 //! The server normally tries only a few permits, and looks for the owner's lease among those. But a nearly full
 //! semaphore grants any permit, so after a lost reply, the server has to look at all of them. Otherwise the owner could
 //! get a second permit, which would stay idle until its TTL expires.
+//!
+//! The few permits are derived from the owner token, and the server takes one if more of them are free than there are
+//! earlier waiters. An earlier request that arrives after its repetition can still get the owner a second permit, but
+//! the semaphore's limit holds.
 
 use std::time::Duration;
 

@@ -3,6 +3,20 @@
 //!
 //! Both are shortcuts. Where one does not apply, the operation only does the first half, and the manager does
 //! the rest with the ordinary operations.
+//!
+//! The steps are separate:
+//!
+//! - for a waiting call, if the key is held or this process has recently seen it held;
+//! - if other calls in the same runtime are waiting for the key;
+//! - with `fenced` or `replicas`;
+//! - while the key's cluster slot is migrating, or if the server denies scripts.
+//!
+//! If the lock is marked as having waiters, the second script keeps the lease, and the holder wakes the waiters and
+//! then hands the key over.
+//!
+//! Once the second script has been sent, the key may be free. A renewal that finds the key gone is then no loss, and
+//! the lease is never passed to a local waiter with `fair = false`. If the script's reply is lost, the repeat finds
+//! the key released, and the holder recognises its own owner token in the record.
 
 use std::time::Duration;
 

@@ -5,6 +5,16 @@
 //!
 //! If the server rejects a command that the queue needs, or while the key's slot is migrating, waiters poll
 //! instead and releases touch only the lock key.
+//!
+//! Some locks, such as a leader's, are never released, so no release ever removes the entries of dead processes.
+//! Instead, about every 5 s, the first live waiter removes the entries that have been silent for 3.6 s.
+//!
+//! Two events matter to waiters although the key is not released: `at_least` changes when the key expires, and `once`
+//! stores a completion record. If the lock's value is marked as having waiters, the holder then publishes
+//! `wake <owner>` to each waiter, and the waiters repeat their requests.
+//!
+//! Waiters also poll for 5 s after the script has seen another library's lock. A call that has waited for less than
+//! 10 ms then does not take the free key, which gives the earlier waiters a chance.
 
 use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 

@@ -1,4 +1,8 @@
 //! Tracks which scripts have been sent on a connection, so that a burst of calls sends each source once.
+//!
+//! The first call of a script on each connection uses `EVAL`. Later calls use `EVALSHA` without waiting for that
+//! reply, so a burst sends the source once and keeps its order. After `SCRIPT FLUSH`, the first call that gets
+//! `NOSCRIPT` sends the source again.
 
 use std::sync::atomic::Ordering;
 

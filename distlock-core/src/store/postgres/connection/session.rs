@@ -1,4 +1,7 @@
 //! Reads what a server reports about itself, and creates or upgrades the schema.
+//!
+//! The store detects a pooler by sending a random `application_name`, and checking whether the server session started
+//! with that name.
 
 use std::sync::atomic::Ordering;
 

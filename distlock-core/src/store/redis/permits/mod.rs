@@ -3,6 +3,13 @@
 //! Permits 0 to 63 are separate keys, and `lua/queue.lua` reads each of them. So an owner's first request *guesses*
 //! a free permit, and a release touches only the permit that the owner holds. The queue script is the fallback
 //! for both. Higher permits are in a sorted set: see [`set`]. [`hints`] picks the permits to guess.
+//!
+//! A guess is a `SET NX` for permit 0. If the key was recently seen held, it is a script that tries several permits
+//! unless somebody waits. A call does not guess while other calls of its runtime wait for the key, because a miss
+//! could change their order.
+//!
+//! A guess that is delayed in the network until after its retry can take a second permit. That permit stays unused
+//! until the call has ended, or for one TTL at most.
 
 pub(super) mod hints;
 pub(super) mod set;

@@ -1,4 +1,10 @@
 //! The permits from 64 upwards, which are in one sorted set. `lua/permit_set.lua` documents the format.
+//!
+//! The set is indexed, so the cost of a call hardly depends on the number of holders. A large semaphore uses permit 0
+//! first, then the set, and then the other keys.
+//!
+//! When the set is full, a request has to read the 64 keys. If they are taken too, the request leaves a *full marker*
+//! for 10 ms, which lets other requests queue or fail without reading the keys. A release deletes the marker.
 
 use std::{collections::HashMap, sync::atomic::Ordering, time::Duration};
 

@@ -2,6 +2,9 @@
 //!
 //! The server reports that writer's arrival when it grants the key to a reader. The earlier readers can then all
 //! send their requests at once, and the later ones need not try.
+//!
+//! Without this *cutoff*, each writer in a backlog would cost a refused request for every reader behind it. The
+//! readers include the cutoff in their requests, so that a slow request does not put them behind that writer.
 
 use std::time::Duration;
 

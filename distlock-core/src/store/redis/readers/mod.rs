@@ -3,6 +3,16 @@
 //! A reader acquires and waits through [`queue`](super::queue), like the holder of a permit. A writer only uses this
 //! module if it has to poll while readers hold the key. [`cutoffs`] tracks which waiting readers are ahead of
 //! the first writer.
+//!
+//! While nobody waits, the script takes fast paths that skip the queue. A release also has one if another reader has
+//! a longer lease.
+//!
+//! A new reader sends one request before it joins its runtime's queue, because readers need not wait for each other.
+//! The request that opens the lock for readers wakes the other runtimes' readers that are ahead of the first waiting
+//! writer.
+//!
+//! A polling writer adds its entry when it finds that readers hold the key, and removes the entry once it has the
+//! key. The entry has no channel, so it is never handed the lock, and it counts for 1.2 s after each poll.
 
 pub(super) mod cutoffs;
 
