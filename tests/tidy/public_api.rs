@@ -4,6 +4,10 @@
 //! `unreachable_pub`: a `pub` item is one that users reach. Names from other crates have their whole path, and
 //! names of this one stand alone. Auto traits, and the items that a crate's own `macro_rules!` writes, are not
 //! listed.
+//!
+//! cargo-public-api (0.52) is no substitute, because it does not run on stable Rust. It reads rustdoc's JSON output,
+//! which needs `-Z unstable-options`, and it switches to the nightly toolchain if it finds a stable one. Parsing the
+//! sources also compiles no published crate. `auto_traits.rs` tests the auto traits.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -2,6 +2,14 @@
 //!
 //! rustc changes its own words from version to version. Another compiler than the one that has written the files
 //! must find the same mistakes at the same places, and say our words.
+//!
+//! trybuild (1.0) runs on stable Rust, but would make `./test.sh` slower and tie it to one compiler version:
+//!
+//! - It runs Cargo in a separate target directory, `target/tests/trybuild`, so it checks distlock, its dependencies
+//!   and all of its dev-dependencies a second time. This harness calls rustc with the libraries that are already
+//!   built.
+//! - It requires the whole normalised output to match, including rustc's own wording. On another compiler than the
+//!   one in `mistakes/compiler.txt`, this harness only compares our messages, the error codes and the positions.
 
 use std::{fs, process::Command};
 
