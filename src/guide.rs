@@ -77,7 +77,11 @@ page!(benchmarks, "../docs/benchmarks.md");
 
 // The hidden names below keep existing links working.
 #[doc(hidden)]
-pub use self::{installing as platforms, migrating as comparison, monitoring as operations, redis as servers};
+pub use self::{installing as platforms, monitoring as operations, redis as servers};
+
+/// The comparison with other libraries is in [`migrating`].
+#[doc(hidden)]
+pub mod comparison {}
 
 /// The table of features is in [the index](crate::guide#choosing-a-feature).
 #[doc(hidden)]
