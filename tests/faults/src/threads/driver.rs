@@ -20,7 +20,7 @@ use super::{
 /// 1,020 ms, and polls and an election's backoff take at most 250 ms.
 const LOST_WAKE_UP_MS: u64 = 900;
 
-/// "Waiting readers and writers" in waiting.md: on Redis, the readers behind a writer that times out or is cancelled can
+/// "Delays of readers and writers" in waiting.md: on Redis, the readers behind a writer that times out or is cancelled can
 /// take 1.2 s to notice.
 const DEPARTED_WRITER_MS: u64 = 1300;
 
