@@ -205,6 +205,7 @@ async fn a_version_1_certificate_works_unless_it_has_to_be_verified() {
 /// Channel binding relies on the handshake's signature, which distlock verifies by itself for version 1.
 #[tokio::test]
 async fn a_version_1_certificate_is_rejected_if_the_server_lacks_its_key() {
+    #[allow(deprecated, reason = "distlock uses the same provider")]
     let provider = Arc::new(ring::default_provider());
     let certificate = CertificateDer::from_pem_slice(Identity::version_1().certificate.as_bytes()).unwrap();
     let other_key = PrivateKeyDer::from_pem_slice(include_bytes!("fixtures/other.key")).unwrap();
