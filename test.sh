@@ -47,13 +47,16 @@ source tests/scripts/programs.sh
 source tests/scripts/runner.sh
 source tests/scripts/long.sh
 
-# Starts a report with the requirements that this machine meets. `all` runs a test even so, which then fails.
+# Starts a report with the requirements that this machine meets. `all` only skips tests for a server's version.
 start_report_here() {
     local met=(Redis)
     if [ "$mode" = all ] || [ "$(id -u)" = 0 ]; then met+=(root); fi
     if [ "$mode" = all ] || has_user_namespaces; then met+=("user namespaces"); fi
     if [ "$mode" = all ] || has_fuse; then met+=("FUSE in a user namespace"); fi
-    if has_atomic_migration; then met+=("Redis 8.4 or Valkey 9"); fi
+    if has_redis 7 0; then met+=("Redis 7"); fi
+    # Valkey went from 8.1 to 9.0.
+    if has_redis 8 4; then met+=("Redis 8.4 or Valkey 9"); fi
+    if has_postgres 17; then met+=("PostgreSQL 17"); fi
     start_report "${met[@]}"
 }
 

@@ -93,10 +93,19 @@ install_servers() {
 has_user_namespaces() { unshare --map-root-user --mount true 2>/dev/null; }
 has_fuse() { has_user_namespaces && (: </dev/fuse) 2>/dev/null && [ -w /dev/fuse ]; }
 
-# Redis 8.4 and Valkey 9 can move a slot of a cluster in one step. Valkey 8 has no version 8.4.
-has_atomic_migration() {
+# has_redis MAJOR MINOR
+# Returns whether the tests' Redis or Valkey has at least this version.
+has_redis() {
     [[ $("${DISTLOCK_TEST_SERVER:-redis-server}" --version) =~ v=([0-9]+)\.([0-9]+) ]] &&
-        ((BASH_REMATCH[1] * 100 + BASH_REMATCH[2] >= 804))
+        ((BASH_REMATCH[1] * 100 + BASH_REMATCH[2] >= $1 * 100 + $2))
+}
+
+# has_postgres MAJOR
+# The same for PostgreSQL. The tests prefer Debian's newest version to the one in PATH.
+has_postgres() {
+    local programs=${DISTLOCK_TEST_POSTGRES-} initdb
+    initdb=$(compgen -G "${programs:-/usr/lib/postgresql/[1-9][0-9]/bin}/initdb" | sort | tail -n 1) || initdb=initdb
+    [[ $("$initdb" --version) =~ [0-9]+ ]] && ((BASH_REMATCH[0] >= $1))
 }
 
 # Prints the directory for a version of a server or a tool.

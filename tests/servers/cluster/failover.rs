@@ -113,11 +113,8 @@ async fn a_lease_outlives_its_primary_that_is_cut_off_from_the_others() {
 
 /// The primary has handed the key over, and dies before its message has reached the waiter.
 #[tokio::test]
+#[ignore = "needs Redis 7; the gate cannot tell an older replica from a client"]
 async fn a_waiter_whose_message_was_lost_in_a_failover_asks_by_itself() {
-    if !RedisCluster::tells_servers_apart() {
-        // The replica would not get what the clients are not told.
-        return println!("servers before Redis 7 cannot lose messages to clients only");
-    }
     // The gate keeps the connections open, so the test waits for the response timeout.
     let Scene { mut cluster, name, holder, other, held } =
         Scene::set_up_with_gates(distlock::DEFAULT_RESPONSE_TIMEOUT).await;

@@ -152,6 +152,7 @@ async fn a_setting_of_one_server_is_refused_where_it_would_be_ignored() {
 }
 
 #[tokio::test]
+#[ignore = "needs Redis 7; older servers do not list the protocol of a client"]
 async fn every_connection_speaks_the_newer_protocol() {
     let server = RedisServer::start();
     for parameter in ["", "?protocol=resp2", "?protocol=resp3"] {
@@ -159,10 +160,7 @@ async fn every_connection_speaks_the_newer_protocol() {
         let _held = locks.lock("order:42").acquire().await.unwrap();
         let clients: String = server.command(&["CLIENT", "LIST"]).await;
         let of_locks = clients.lines().find(|client| client.contains("cmd=set")).unwrap();
-        // Servers before Redis 7.2 do not tell it.
-        if of_locks.contains(" resp=") {
-            assert!(of_locks.contains(" resp=3"), "{of_locks}");
-        }
+        assert!(of_locks.contains(" resp=3"), "{of_locks}");
         server.command::<()>(&["FLUSHALL"]).await;
     }
 }

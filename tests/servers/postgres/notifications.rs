@@ -97,20 +97,17 @@ async fn a_release_does_not_wait_for_another_session_s_notification() {
     }
 }
 
-/// Before PostgreSQL 17, the queue has 8 GB, so only `./test.sh versions` fills it.
 #[tokio::test]
+#[ignore = "needs PostgreSQL 17; older servers have a fixed queue of 8 GB"]
 async fn a_full_notification_queue_fails_no_call() {
-    let (mut db, mut listener) = (Database::start().await, None);
-    if db.value::<i32>("SELECT current_setting('server_version_num')::int").await >= 170_000 {
-        db = Database::start_with(&["max_notify_queue_pages=64"]).await;
-        let listener = listener.insert(db.server.client().await);
-        listener.batch_execute("LISTEN stuck").await.unwrap();
-        listener.batch_execute("BEGIN").await.unwrap();
-        let notifier = db.server.client().await;
-        while notifier.batch_execute("SELECT pg_notify('stuck', repeat('x', 7000))").await.is_ok() {}
-        let fill = "SELECT pg_notify('stuck', '')";
-        while notifier.batch_execute(fill).await.is_ok() {}
-    }
+    let db = Database::start_with(&["max_notify_queue_pages=64"]).await;
+    let listener = db.server.client().await;
+    listener.batch_execute("LISTEN stuck").await.unwrap();
+    listener.batch_execute("BEGIN").await.unwrap();
+    let notifier = db.server.client().await;
+    while notifier.batch_execute("SELECT pg_notify('stuck', repeat('x', 7000))").await.is_ok() {}
+    let fill = "SELECT pg_notify('stuck', '')";
+    while notifier.batch_execute(fill).await.is_ok() {}
     let other = db.manager().await;
     for (from, to) in [(&db.locks, &other), (&other, &db.locks)] {
         hand_over(&db, from, to).await;

@@ -61,12 +61,6 @@ impl RedisCluster {
         self.gates[server][0].close_to([Gate::CLIENTS]);
     }
 
-    /// Whether servers connect to each other from addresses of their own, and not as clients do: since Redis
-    /// 7.
-    pub fn tells_servers_apart() -> bool {
-        is_redis_7()
-    }
-
     /// Lets a server execute what clients ask, and keeps its replies and messages to them back.
     ///
     /// # Panics
