@@ -11,6 +11,8 @@ mod events;
 mod every_store;
 mod file;
 mod lease;
+#[path = "../support/long_timeouts.rs"]
+mod long_timeouts;
 #[cfg(feature = "postgres")]
 mod read_write;
 mod store_contract;

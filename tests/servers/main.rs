@@ -6,6 +6,8 @@
 mod cluster;
 #[cfg(all(feature = "cluster", feature = "credentials", feature = "sentinel", feature = "tls"))]
 mod connecting;
+#[path = "../support/long_timeouts.rs"]
+mod long_timeouts;
 #[cfg(any(feature = "cluster", feature = "sentinel"))]
 mod payments;
 #[cfg(feature = "sqlx")]

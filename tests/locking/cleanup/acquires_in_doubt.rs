@@ -7,7 +7,7 @@ use test_support::{Proxy, RedisServer, eventually};
 use tokio::{io::AsyncWriteExt, net::TcpStream};
 
 use super::{SOON, TTL, is_freed, poll_once};
-use crate::lease::long_timeouts;
+use crate::long_timeouts;
 
 /// The reply is lost while the caller waits. The acquire is sent again, and its validity counts from the
 /// first time.
@@ -15,7 +15,8 @@ use crate::lease::long_timeouts;
 async fn a_repeated_acquire_recognises_its_own_token() {
     let server = RedisServer::start();
     let proxy = Proxy::to(server.port()).await;
-    let locks = long_timeouts::builder(&proxy.url()).ttl(Duration::from_secs(10)).connect().await.unwrap();
+    let locks =
+        long_timeouts::builder().url(proxy.url()).ttl(Duration::from_secs(10)).connect().await.unwrap();
     proxy.let_replies_flow(false);
     let call = tokio::spawn(locks.lock("k").renew(false).acquire());
     eventually(SOON, || async { server.has("lock:k").await }).await;

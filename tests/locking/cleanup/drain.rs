@@ -7,7 +7,7 @@ use test_support::RedisServer;
 use tokio::{sync::Notify, time::Instant};
 
 use super::SOON;
-use crate::lease::long_timeouts;
+use crate::long_timeouts;
 
 fn is_refused(call: &Result<LockGuard, LockError>) -> bool {
     matches!(call, Err(LockError::Store { source, .. }) if source.kind() == StoreErrorKind::ShutDown)
@@ -21,7 +21,7 @@ async fn settle() {
 #[tokio::test]
 async fn a_drain_lets_bodies_and_guards_finish() {
     let server = RedisServer::start();
-    let locks = long_timeouts::connect(&server.url()).await.unwrap();
+    let locks = long_timeouts::connect(server.url()).await.unwrap();
     let guard = locks.lock("guard").acquire().await.unwrap();
     let (inside, go_on) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
     let body = tokio::spawn(locks.lock("body").run({

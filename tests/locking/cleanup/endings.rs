@@ -12,7 +12,7 @@ use futures_util::FutureExt;
 use test_support::{RedisServer, eventually};
 
 use super::{SOON, is_freed, manager};
-use crate::lease::long_timeouts;
+use crate::long_timeouts;
 
 #[derive(Debug)]
 struct Refused;

@@ -7,7 +7,7 @@ use test_support::{Proxy, RedisServer, eventually};
 use tokio::runtime::{Builder, Runtime};
 
 use super::{SOON, is_freed, manager};
-use crate::lease::long_timeouts;
+use crate::long_timeouts;
 
 const SHORT_WAIT: Duration = Duration::from_millis(100);
 
@@ -84,7 +84,7 @@ fn waits_leave_the_queue_when_their_runtimes_end() {
     let server = RedisServer::start();
     let driven = current_thread();
     let _held = driven.block_on(async { manager(server.url()).await.lock("k").acquire().await.unwrap() });
-    let locks = long_timeouts::builder(&server.url()).build().unwrap();
+    let locks = long_timeouts::builder().url(server.url()).build().unwrap();
     for _ in 0..5 {
         current_thread().block_on(times_out(&locks, 1));
     }

@@ -14,7 +14,7 @@ use super::{
     faulty_store::{Fault, FaultyStore, Operation},
     manager,
 };
-use crate::lease::long_timeouts;
+use crate::long_timeouts;
 
 #[tokio::test]
 async fn dropped_managers_end_their_tasks() {
@@ -30,7 +30,7 @@ async fn dropped_managers_end_their_tasks() {
 #[tokio::test]
 async fn shutdown_releases_all_leases_and_refuses_later_calls() {
     let server = RedisServer::start();
-    let locks = long_timeouts::connect(&server.url()).await.unwrap();
+    let locks = long_timeouts::connect(server.url()).await.unwrap();
     let guard = locks.lock("guard").acquire().await.unwrap();
     let (entered, inside) = mpsc::channel();
     let body = tokio::spawn({
@@ -63,7 +63,7 @@ async fn shutdown_releases_all_leases_and_refuses_later_calls() {
 async fn a_shutdown_does_not_wait_for_the_ttl_of_a_lock_whose_connection_was_closed() {
     let server = RedisServer::start();
     for notices in [true, false] {
-        let locks = long_timeouts::connect(&server.url()).await.unwrap();
+        let locks = long_timeouts::connect(server.url()).await.unwrap();
         server.close_connections().await;
         if notices {
             // The client reads the end of its connection.

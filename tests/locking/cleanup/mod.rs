@@ -10,7 +10,7 @@ use std::{
 use distlock::LockManager;
 use test_support::{RedisServer, eventually};
 
-use crate::lease::long_timeouts;
+use crate::long_timeouts;
 
 mod acquires_in_doubt;
 mod drain;
@@ -32,7 +32,7 @@ const TTL: Duration = Duration::from_secs(600);
 const SOON: Duration = Duration::from_secs(5);
 
 async fn manager(url: String) -> LockManager {
-    long_timeouts::builder(&url).ttl(TTL).connect().await.unwrap()
+    long_timeouts::builder().url(&url).ttl(TTL).connect().await.unwrap()
 }
 
 async fn is_freed(server: &RedisServer) {

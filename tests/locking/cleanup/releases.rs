@@ -13,7 +13,7 @@ use tokio::task::coop::consume_budget;
 use super::{SOON, TTL, is_freed, manager};
 use crate::{
     altered_store::{AlteredStore, Operation},
-    lease::long_timeouts,
+    long_timeouts,
 };
 
 #[tokio::test]
@@ -40,7 +40,7 @@ async fn a_failed_release_is_repeated_and_the_call_returns_its_value() {
 async fn a_release_that_fails_until_its_ttl_is_over_is_counted() {
     for release in [Release::Confirmed, Release::Background] {
         let mut server = RedisServer::start();
-        let locks = long_timeouts::builder(&server.url()).ttl(Duration::from_secs(2));
+        let locks = long_timeouts::builder().url(server.url()).ttl(Duration::from_secs(2));
         let locks = locks.connect().await.unwrap();
         let (server_ref, start) = (&mut server, Instant::now());
         locks.lock("k").release(release).run(async { server_ref.stop() }).await.unwrap();

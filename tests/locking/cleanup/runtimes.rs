@@ -12,7 +12,7 @@ use super::{
     faulty_store::{Fault, FaultyStore, Operation},
     panics::is_free,
 };
-use crate::lease::long_timeouts;
+use crate::long_timeouts;
 
 fn current_thread() -> Runtime {
     Builder::new_current_thread().enable_all().build().unwrap()
@@ -35,7 +35,7 @@ async fn hold_beyond_the_ttl(locks: &LockManager, key: &str) {
 fn a_runtime_that_is_not_driven_does_not_stop_another() {
     let server = RedisServer::start();
     let (idle, driven) = (current_thread(), multi_thread());
-    let locks = idle.block_on(long_timeouts::connect(&server.url())).unwrap();
+    let locks = idle.block_on(long_timeouts::connect(server.url())).unwrap();
     idle.block_on(hold_beyond_the_ttl(&locks, "a"));
     // `idle` is not driven now: nothing that `driven` needs may live there.
     driven.block_on(hold_beyond_the_ttl(&locks, "a"));
@@ -46,7 +46,7 @@ fn a_runtime_that_is_not_driven_does_not_stop_another() {
 #[test]
 fn two_runtimes_take_turns_on_one_key() {
     let server = RedisServer::start();
-    let locks = multi_thread().block_on(long_timeouts::connect(&server.url())).unwrap();
+    let locks = multi_thread().block_on(long_timeouts::connect(server.url())).unwrap();
     let threads: Vec<_> = (0..2)
         .map(|_| {
             let locks = locks.clone();
@@ -70,7 +70,7 @@ fn a_lease_whose_runtime_has_ended_is_lost_and_released_on_another() {
     let server = RedisServer::start();
     let ended = multi_thread();
     let (locks, guard) = ended.block_on(async {
-        let locks = long_timeouts::connect(&server.url()).await.unwrap();
+        let locks = long_timeouts::connect(server.url()).await.unwrap();
         let guard = locks.lock("a").acquire().await.unwrap();
         (locks, guard)
     });
@@ -89,7 +89,7 @@ fn a_lease_whose_runtime_has_ended_is_lost_and_released_on_another() {
 fn locks_of_a_runtime_that_ends_are_released_by_another() {
     let server = RedisServer::start();
     let other = multi_thread();
-    let locks = other.block_on(long_timeouts::connect(&server.url())).unwrap();
+    let locks = other.block_on(long_timeouts::connect(server.url())).unwrap();
     let _held = other.block_on(locks.lock("other").acquire()).unwrap();
     for is_in_task in [false, true] {
         let ended = multi_thread();
@@ -147,7 +147,7 @@ fn a_guard_dropped_after_the_last_runtime_counts_as_a_failed_release() {
     let server = RedisServer::start();
     let runtime = current_thread();
     let (locks, guard) = runtime.block_on(async {
-        let locks = long_timeouts::connect(&server.url()).await.unwrap();
+        let locks = long_timeouts::connect(server.url()).await.unwrap();
         let guard = locks.lock("a").acquire().await.unwrap();
         (locks, guard)
     });
@@ -160,7 +160,7 @@ fn a_guard_dropped_after_the_last_runtime_counts_as_a_failed_release() {
 fn a_guard_whose_runtime_is_not_driven_is_released_where_it_is_dropped() {
     let server = RedisServer::start();
     let (idle, driven) = (current_thread(), current_thread());
-    let locks = idle.block_on(long_timeouts::connect(&server.url())).unwrap();
+    let locks = idle.block_on(long_timeouts::connect(server.url())).unwrap();
     let guard = idle.block_on(locks.lock("a").acquire()).unwrap();
     driven.block_on(async {
         drop(guard);
@@ -248,7 +248,7 @@ fn a_guard_that_outlives_its_manager_and_its_runtime_is_released_on_another() {
     let server = RedisServer::start();
     let (ended, runtime) = (multi_thread(), current_thread());
     let guard = ended.block_on(async {
-        let locks = long_timeouts::connect(&server.url()).await.unwrap();
+        let locks = long_timeouts::connect(server.url()).await.unwrap();
         locks.lock("a").acquire().await.unwrap()
     });
     drop(ended);
@@ -273,7 +273,7 @@ fn a_shutdown_does_not_wait_for_a_runtime_that_stands_still() {
 fn a_release_is_sent_for_a_runtime_that_stands_still() {
     let server = RedisServer::start();
     let (still, driven) = (current_thread(), current_thread());
-    let locks = still.block_on(long_timeouts::connect(&server.url())).unwrap();
+    let locks = still.block_on(long_timeouts::connect(server.url())).unwrap();
     let lock = |key| locks.lock(key).ttl(Duration::from_secs(600));
     let dropped = still.block_on(lock("dropped").acquire()).unwrap();
     let kept = still.block_on(lock("kept").at_least(Duration::from_secs(60)).acquire()).unwrap();

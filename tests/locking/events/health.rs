@@ -7,7 +7,7 @@ use test_support::RedisServer;
 use tokio::time::{advance, sleep};
 
 use super::{recorder::Recorder, run, run_paused, wavering_store::WaveringStore};
-use crate::lease::long_timeouts;
+use crate::long_timeouts;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -74,7 +74,7 @@ fn fenced_grants_of_a_server_tell_of_its_clock() {
     let (recorder, _guard) = Recorder::start();
     let server = RedisServer::start();
     run(async {
-        let locks = long_timeouts::connect(&server.url()).await.unwrap();
+        let locks = long_timeouts::connect(server.url()).await.unwrap();
         let lock = locks.lock("k").fenced();
         let first = lock.clone().acquire().await.unwrap();
         assert_eq!(first.health().drift, None);
@@ -97,7 +97,7 @@ fn fenced_grants_of_a_server_tell_of_its_clock() {
 fn a_server_whose_clock_has_stepped_shows_as_drift() {
     let server = RedisServer::start();
     run(async {
-        let locks = long_timeouts::connect(&server.url()).await.unwrap();
+        let locks = long_timeouts::connect(server.url()).await.unwrap();
         let first = locks.lock("k").fenced().acquire().await.unwrap();
         let counter = server.fencing_counter_of("lock:k").await.unwrap();
         let ahead = first.fencing_token().unwrap().value() + 3_600_000_000;

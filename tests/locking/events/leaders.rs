@@ -11,7 +11,7 @@ use tokio::{
 use tracing::Level;
 
 use super::{recorder::Recorder, run, run_paused};
-use crate::lease::long_timeouts;
+use crate::long_timeouts;
 
 const STARTED: &str = "leader term started";
 const ENDED: &str = "leader term ended";

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use tracing::Level;
 
 use super::{SOON, recorder::Recorder, run};
-use crate::lease::long_timeouts;
+use crate::long_timeouts;
 
 const DOWN: &str = "lock server is unavailable";
 const UP: &str = "lock server is available again";
@@ -89,14 +89,14 @@ fn a_connection_that_the_server_closes_is_no_outage() {
     let (recorder, _guard) = Recorder::start();
     let server = RedisServer::start();
     run(async {
-        let locks = long_timeouts::connect(&server.url()).await.unwrap();
+        let locks = long_timeouts::connect(server.url()).await.unwrap();
         for _ in 0..3 {
             locks.lock("k").acquire().await.unwrap().release().await.unwrap();
             server.close_connections().await;
         }
         // The same under a command.
         let proxy = Proxy::to(server.port()).await;
-        let locks = long_timeouts::connect(&proxy.url()).await.unwrap();
+        let locks = long_timeouts::connect(proxy.url()).await.unwrap();
         proxy.let_requests_flow(false);
         let call = tokio::spawn(locks.lock("k").acquire());
         eventually(SOON, async || !proxy.requests_held_back().is_empty()).await;
@@ -114,7 +114,7 @@ fn a_node_of_a_quorum_is_reported_by_the_quorum_alone() {
     run(async {
         let hosts: Vec<_> = servers.iter().map(|server| format!("127.0.0.1:{}", server.port())).collect();
         let url = format!("redlock://{}", hosts.join(","));
-        let locks = long_timeouts::builder(&url).restart_delay(Duration::ZERO).connect().await.unwrap();
+        let locks = long_timeouts::builder().url(&url).restart_delay(Duration::ZERO).connect().await.unwrap();
         servers[0].stop();
         for _ in 0..3 {
             locks.lock("k").acquire().await.unwrap().release().await.unwrap();

@@ -10,7 +10,7 @@ use tokio_postgres::Client;
 use tracing::Level;
 
 use super::{recorder::Recorder, run};
-use crate::lease::long_timeouts;
+use crate::long_timeouts;
 
 #[test]
 fn an_unknown_url_parameter_is_reported_without_its_value() {
@@ -36,7 +36,7 @@ fn a_failed_sweep_is_reported_and_locks_keep_working() {
         let failing_sweep = "CREATE OR REPLACE FUNCTION distlock.sweep_4(moment timestamptz) RETURNS boolean
             LANGUAGE plpgsql AS $$ BEGIN RAISE 'the disk is full'; END $$";
         server.execute(failing_sweep).await;
-        let locks = long_timeouts::connect(&server.url()).await.unwrap();
+        let locks = long_timeouts::connect(server.url()).await.unwrap();
         eventually(Duration::from_secs(20), async || recorder.has(FAILED)).await;
         locks.lock("k").run(async {}).await.unwrap();
     });
@@ -82,7 +82,7 @@ fn a_success_is_reported_if_it_does_not_match_its_commit() {
         warnings
     };
     run(async {
-        let (locks, client) = (long_timeouts::connect(&server.url()).await.unwrap(), server.client().await);
+        let (locks, client) = (long_timeouts::connect(server.url()).await.unwrap(), server.client().await);
         for (json, expected) in [
             (None, &[NO_RECORD][..]),
             (Some(r#"{"cents":5}"#), &[]),
@@ -107,7 +107,7 @@ fn a_restart_after_the_last_ticket_is_reported() {
     let (recorder, _guard) = Recorder::start();
     let mut server = PostgresServer::start();
     run(async {
-        let locks = long_timeouts::connect(&server.url()).await.unwrap();
+        let locks = long_timeouts::connect(server.url()).await.unwrap();
         let lock = locks.lock("job").once(Duration::from_secs(60)).acquire().await.unwrap();
         drop(lock.ticket());
         server.stop();
@@ -156,7 +156,7 @@ fn a_record_is_reported_if_its_checked_transaction_is_still_open() {
     let server = PostgresServer::start();
     run(async {
         let (locks, mut client) =
-            (long_timeouts::connect(&server.url()).await.unwrap(), server.client().await);
+            (long_timeouts::connect(server.url()).await.unwrap(), server.client().await);
         for (way, warnings) in
             [("commit", 1), ("check", 1), ("ticket", 1), ("callee", 1), ("commit_done", 0), ("no check", 0)]
         {

@@ -6,7 +6,7 @@ use distlock::Release;
 use test_support::{RedisServer, eventually, in_time};
 
 use super::{SOON, recorder::Recorder, run};
-use crate::lease::long_timeouts;
+use crate::long_timeouts;
 
 const TTL: Duration = Duration::from_secs(2);
 
@@ -24,12 +24,12 @@ fn no_event_and_no_span_shows_an_owner_token() {
     let mut server = RedisServer::start();
     let mut owners = Vec::new();
     run(async {
-        let locks = long_timeouts::connect(&server.url()).await.unwrap();
+        let locks = long_timeouts::connect(server.url()).await.unwrap();
         let lock = locks.lock("k").ttl(TTL);
         // Released after a hand-over to a waiter of another process, and in the background.
         let guard = lock.clone().fenced().acquire().await.unwrap();
         note_owner(&server, &mut owners).await;
-        let others = long_timeouts::connect(&server.url()).await.unwrap();
+        let others = long_timeouts::connect(server.url()).await.unwrap();
         let waiter = tokio::spawn(others.lock("k").wait_forever().release(Release::Background).acquire());
         eventually(SOON, async || server.wait_queue_of("lock:k").await.is_some()).await;
         guard.release().await.unwrap();

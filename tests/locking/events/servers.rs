@@ -7,7 +7,7 @@ use test_support::{RedisServer, eventually};
 use tracing::Level;
 
 use super::{recorder::Recorder, run};
-use crate::lease::long_timeouts;
+use crate::long_timeouts;
 
 /// Waiters poll for five seconds before the wait queues are tried again.
 const POLLING: Duration = Duration::from_secs(15);
@@ -22,7 +22,7 @@ fn refused_wait_queues_are_reported_and_so_is_their_return() {
     let (recorder, _guard) = Recorder::start();
     let server = RedisServer::start();
     run(async {
-        let locks = long_timeouts::connect(&server.url()).await.unwrap();
+        let locks = long_timeouts::connect(server.url()).await.unwrap();
         std::mem::forget(locks.lock("k").acquire().await.unwrap());
         server.command::<()>(&["ACL", "SETUSER", "default", "-zadd"]).await;
         wait(&locks).await;
@@ -49,7 +49,7 @@ fn a_queue_that_the_access_rules_leave_out_is_reported_once() {
     run(async {
         let user = ["ACL", "SETUSER", "locks", "on", ">secret", "allchannels", "~lock:k", "+@all"];
         server.command::<()>(&user).await;
-        let _held = long_timeouts::connect(&server.url()).await.unwrap().lock("k").acquire().await.unwrap();
+        let _held = long_timeouts::connect(server.url()).await.unwrap().lock("k").acquire().await.unwrap();
         let url = format!("redis://locks:secret@127.0.0.1:{}/", server.port());
         let locks = long_timeouts::connect(&url).await.unwrap();
         for _ in 0..2 {
@@ -67,7 +67,7 @@ fn a_key_that_another_version_takes_is_reported_once() {
     let (recorder, _guard) = Recorder::start();
     let server = RedisServer::start();
     run(async {
-        let locks = long_timeouts::connect(&server.url()).await.unwrap();
+        let locks = long_timeouts::connect(server.url()).await.unwrap();
         server.command::<()>(&["SET", "lock:k", "of an earlier version", "PX", "60000"]).await;
         for _ in 0..2 {
             wait(&locks).await;
@@ -84,7 +84,7 @@ fn a_server_that_weakens_a_promise_is_reported_at_connect() {
     let (recorder, _guard) = Recorder::start();
     let settings = ["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru", "--save", "1 1"];
     let server = RedisServer::start_with(&settings);
-    run(async { long_timeouts::connect(&server.url()).await.unwrap() });
+    run(async { long_timeouts::connect(server.url()).await.unwrap() });
     let weak = recorder.events("unsafe Redis configuration");
     assert!(weak.iter().any(|event| event.field("finding").contains("noeviction")), "{weak:?}");
     assert!(
@@ -99,7 +99,7 @@ fn a_lost_lock_is_reported_to_a_thread_local_subscriber_at_info_level() {
     recorder.limit_to(Level::INFO);
     run(async {
         let server = RedisServer::start();
-        let locks = long_timeouts::connect(&server.url()).await.unwrap();
+        let locks = long_timeouts::connect(server.url()).await.unwrap();
         let _held = locks.lock("k").ttl(Duration::from_secs(1)).acquire().await.unwrap();
         server.command::<u8>(&["DEL", "lock:k"]).await;
         eventually(super::SOON, || async { recorder.has("lock lost") }).await;

@@ -11,7 +11,7 @@ use test_support::{PgBouncer, PostgresServer, RedisServer, TempDir};
 use super::{LONG, TIMEOUT};
 use crate::{
     file::format::{EMPTY_SHARD, bytes},
-    lease::long_timeouts,
+    long_timeouts,
 };
 
 /// An empty store that belongs to one test.

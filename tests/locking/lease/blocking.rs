@@ -11,7 +11,8 @@ use distlock::{LockError, LockManager};
 use test_support::{RedisServer, eventually};
 use tokio::runtime::{Builder, Handle, Runtime};
 
-use super::{SOON, long_timeouts};
+use super::SOON;
+use crate::long_timeouts;
 
 /// Checks that a thread locks, excludes, and releases by a drop or by a blocking call.
 fn locks_and_releases(locks: &LockManager) {
@@ -26,7 +27,7 @@ fn locks_and_releases(locks: &LockManager) {
 #[test]
 fn a_program_without_a_runtime_locks() {
     let server = RedisServer::start();
-    locks_and_releases(&long_timeouts::builder(&server.url()).build().unwrap());
+    locks_and_releases(&long_timeouts::builder().url(server.url()).build().unwrap());
     locks_and_releases(&LockManager::in_memory());
 }
 
@@ -34,7 +35,7 @@ fn a_program_without_a_runtime_locks() {
 fn a_blocking_lease_is_renewed() {
     let server = RedisServer::start();
     let ttl = Duration::from_secs(2);
-    let locks = long_timeouts::builder(&server.url()).ttl(ttl).build().unwrap();
+    let locks = long_timeouts::builder().url(server.url()).ttl(ttl).build().unwrap();
     let guard = locks.lock("order:42").blocking_acquire().unwrap();
     thread::sleep(ttl * 3 / 2);
     assert!(guard.is_held());
@@ -46,7 +47,7 @@ fn a_manager_outlives_the_runtime_that_it_was_made_on() {
     let server = RedisServer::start();
     for runtime in [Runtime::new(), Builder::new_current_thread().enable_all().build()] {
         let runtime = runtime.unwrap();
-        let locks = runtime.block_on(long_timeouts::connect(&server.url())).unwrap();
+        let locks = runtime.block_on(long_timeouts::connect(server.url())).unwrap();
         drop(runtime);
         locks_and_releases(&locks);
     }
@@ -94,7 +95,7 @@ async fn a_blocking_acquire_in_place_knows_that_its_caller_holds_the_key() {
 #[tokio::test]
 async fn a_guard_moves_into_spawn_blocking() {
     let server = RedisServer::start();
-    let locks = long_timeouts::connect(&server.url()).await.unwrap();
+    let locks = long_timeouts::connect(server.url()).await.unwrap();
     let guard = locks.lock("report:7").acquire().await.unwrap();
     tokio::task::spawn_blocking(move || assert!(guard.is_held())).await.unwrap();
     eventually(SOON, || async { server.keys().await.is_empty() }).await;
@@ -128,7 +129,7 @@ async fn a_blocking_acquire_runs_on_the_runtime_on_which_the_manager_was_made() 
 #[tokio::test]
 async fn a_blocking_acquire_in_a_task_panics_and_sends_nothing() {
     let server = RedisServer::start();
-    let locks = long_timeouts::builder(&server.url()).build().unwrap();
+    let locks = long_timeouts::builder().url(server.url()).build().unwrap();
     let request = locks.lock("order:42");
     let panic = catch_unwind(AssertUnwindSafe(|| request.blocking_acquire())).unwrap_err();
     let message = panic.downcast::<String>().map(|text| *text);

@@ -9,8 +9,9 @@ use distlock::{Key, LockManager, LostReason, OwnerToken, Store};
 use test_support::RedisServer;
 use tokio::time::{Instant, sleep};
 
-use super::{A_DAY, long_timeouts, lost};
+use super::{A_DAY, lost};
 use crate::altered_store::{AlteredStore, Operation};
+use crate::long_timeouts;
 
 #[tokio::test(start_paused = true)]
 async fn max_hold_ends_a_renewed_lease() {

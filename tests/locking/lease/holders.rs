@@ -10,10 +10,11 @@ use distlock::{
 };
 use test_support::{RedisServer, eventually, in_time};
 
-use super::{SOON, long_timeouts};
+use super::SOON;
+use crate::long_timeouts;
 
 fn locks_of(server: &RedisServer, owner: &str) -> LockManager {
-    long_timeouts::builder(&server.url()).owner(owner).build().unwrap()
+    long_timeouts::builder().url(server.url()).owner(owner).build().unwrap()
 }
 
 async fn all(mut holders: HolderStream) -> Vec<Holder> {
@@ -142,7 +143,7 @@ fn a_label_that_is_none_is_refused_before_anything_is_sent() {
 async fn a_list_has_the_held_keys_of_the_namespace_that_begin_with_the_prefix() {
     let server = RedisServer::start();
     let (locks, others) = (locks_of(&server, "pod-7"), locks_of(&server, "pod-8"));
-    let shop = long_timeouts::builder(&server.url()).namespace("shop").build().unwrap();
+    let shop = long_timeouts::builder().url(server.url()).namespace("shop").build().unwrap();
     let keys = ["a*b", "a\u{1f}", "a\u{1f}\u{1f}b", "order:1", "order:2", "order[1]", "{a}:1"];
     let mut guards = vec![shop.lock("order:9").acquire().await.unwrap()];
     for key in keys {
@@ -172,7 +173,7 @@ async fn a_list_has_the_held_keys_of_the_namespace_that_begin_with_the_prefix() 
     assert_eq!(names(&all(others.list("a\u{1f}")).await), ["a\u{1f}", "a\u{1f}\u{1f}b"]);
     assert_eq!(names(&all(others.list("none")).await), [""; 0]);
     // Without a namespace, what the application has set is not a lock.
-    let bare = long_timeouts::builder(&server.url()).namespace("").build().unwrap();
+    let bare = long_timeouts::builder().url(server.url()).namespace("").build().unwrap();
     server.command::<()>(&["SET", "session", "x"]).await;
     let of_bare = all(bare.list("")).await;
     let keys: BTreeSet<_> = names(&of_bare).into_iter().collect();

@@ -16,7 +16,8 @@ use distlock::{
 use test_support::{RedisServer, eventually, in_time};
 use tokio::time::{sleep, timeout};
 
-use super::{A_DAY, SOON, long_timeouts};
+use super::{A_DAY, SOON};
+use crate::long_timeouts;
 
 const TTL: Duration = Duration::from_secs(30);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -126,7 +127,7 @@ impl Setup {
 #[tokio::test]
 async fn a_result_is_replayed_after_an_outage_that_outlasted_the_lease_and_lost_all_data() {
     let mut server = RedisServer::start();
-    let locks = long_timeouts::connect(&server.url()).await.unwrap();
+    let locks = long_timeouts::connect(server.url()).await.unwrap();
     let pay = || locks.lock("k").ttl(Duration::from_secs(2)).once(A_DAY).replay();
     let first = pay().run_once(async {
         server.stop();

@@ -19,8 +19,9 @@ use futures_util::FutureExt;
 use test_support::{RedisServer, eventually, in_time};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{A_DAY, SOON, long_timeouts};
+use super::{A_DAY, SOON};
 use crate::altered_store::AlteredStore;
+use crate::long_timeouts;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -38,7 +39,7 @@ async fn another_call_leads_after_a_lost_lock_and_the_first_one_stands_again() {
     let server = RedisServer::start();
     let terms = Arc::new(Mutex::new(Vec::new()));
     for _ in 0..2 {
-        let locks = long_timeouts::connect(&server.url()).await.unwrap();
+        let locks = long_timeouts::connect(server.url()).await.unwrap();
         tokio::spawn(lead(locks.lock("scheduler").ttl(SECOND), Arc::clone(&terms)));
     }
     for number in 1..=4 {

@@ -11,7 +11,8 @@ use std::{
 use distlock::{LockError, LockManager, LostReason, OnLost, distributed_lock};
 use test_support::{RedisServer, eventually, in_time};
 
-use super::{A_DAY, SOON, long_timeouts, lost};
+use super::{A_DAY, SOON, lost};
+use crate::long_timeouts;
 
 /// Sets its flag when it is dropped.
 struct Dropped(Arc<AtomicBool>);
@@ -35,7 +36,7 @@ async fn finishes(locks: &LockManager) -> Result<LostReason, LockError> {
 #[tokio::test]
 async fn a_deleted_key_stops_the_body() {
     let server = RedisServer::start();
-    let locks = long_timeouts::connect(&server.url()).await.unwrap();
+    let locks = long_timeouts::connect(server.url()).await.unwrap();
     let dropped = Arc::new(AtomicBool::new(false));
     let call = endless(&locks, Dropped(Arc::clone(&dropped)));
     let delete = async {
@@ -51,7 +52,7 @@ async fn a_deleted_key_stops_the_body() {
 #[tokio::test]
 async fn a_key_with_another_owner_stops_the_body_and_is_left_alone() {
     let server = RedisServer::start();
-    let locks = long_timeouts::connect(&server.url()).await.unwrap();
+    let locks = long_timeouts::connect(server.url()).await.unwrap();
     let call = endless(&locks, Dropped(Arc::default()));
     let overwrite = async {
         eventually(SOON, || async { server.has("lock:job").await }).await;
@@ -66,7 +67,7 @@ async fn a_key_with_another_owner_stops_the_body_and_is_left_alone() {
 #[tokio::test]
 async fn a_release_tells_that_the_key_was_anothers() {
     let server = RedisServer::start();
-    let locks = long_timeouts::connect(&server.url()).await.unwrap();
+    let locks = long_timeouts::connect(server.url()).await.unwrap();
     for value in [None, Some("another owner")] {
         let guard = locks.lock("job").acquire().await.unwrap();
         server.command::<u8>(&["DEL", "lock:job"]).await;
@@ -85,7 +86,7 @@ async fn a_release_tells_that_the_key_was_anothers() {
 #[tokio::test]
 async fn on_lost_finish_tells_the_body_of_the_loss() {
     let server = RedisServer::start();
-    let locks = long_timeouts::connect(&server.url()).await.unwrap();
+    let locks = long_timeouts::connect(server.url()).await.unwrap();
     let delete = async {
         eventually(SOON, || async { server.has("lock:job").await }).await;
         server.command::<u8>(&["DEL", "lock:job"]).await;
@@ -97,7 +98,7 @@ async fn on_lost_finish_tells_the_body_of_the_loss() {
 #[tokio::test]
 async fn a_body_ends_within_its_validity_if_the_server_stops_answering() {
     let server = RedisServer::start();
-    let locks = long_timeouts::connect(&server.url()).await.unwrap();
+    let locks = long_timeouts::connect(server.url()).await.unwrap();
     let pause = async {
         eventually(SOON, || async { server.has("lock:job").await }).await;
         server.pause();

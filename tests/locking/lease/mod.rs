@@ -15,7 +15,6 @@ mod fencing_counters;
 mod holders;
 mod late_record;
 mod leading;
-pub(crate) mod long_timeouts;
 mod loss;
 mod mutual_exclusion;
 mod nesting;

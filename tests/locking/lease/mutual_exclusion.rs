@@ -15,7 +15,7 @@ use test_support::{
     judge::{Held, judge},
 };
 
-use super::long_timeouts;
+use crate::long_timeouts;
 
 const PROCESSES: usize = 4;
 const TASKS: usize = 6;

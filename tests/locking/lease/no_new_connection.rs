@@ -7,7 +7,8 @@ use futures_util::future::join_all;
 use test_support::{DelayingProxy, Delays, Proxy, RedisCluster, RedisServer};
 use tokio::{net::TcpListener, time::sleep};
 
-use super::{SOON, long_timeouts};
+use super::SOON;
+use crate::long_timeouts;
 
 const TTL: Duration = Duration::from_secs(2);
 
@@ -37,7 +38,7 @@ async fn a_lock_survives_a_full_server_and_a_changed_password() {
 async fn a_redlock_survives_full_servers_and_the_manager_stays_usable() {
     let servers = [(); 3].map(|()| RedisServer::start());
     let hosts = servers.each_ref().map(|server| format!("127.0.0.1:{}", server.port())).join(",");
-    let builder = long_timeouts::builder(&format!("redlock://{hosts}")).restart_delay(Duration::ZERO);
+    let builder = long_timeouts::builder().url(format!("redlock://{hosts}")).restart_delay(Duration::ZERO);
     let locks = builder.ttl(TTL).connect().await.unwrap();
     let guard = locks.lock("k").acquire().await.unwrap();
     for server in &servers {
@@ -103,7 +104,7 @@ async fn a_lost_lock_names_why_its_renewals_failed() {
 #[tokio::test]
 async fn a_call_that_is_no_longer_polled_does_not_block_the_connection_that_it_began_to_open() {
     let server = RedisServer::start();
-    let locks = long_timeouts::builder(&server.url()).build().unwrap();
+    let locks = long_timeouts::builder().url(server.url()).build().unwrap();
     let mut stalled = Box::pin(locks.lock("stalled").acquire());
     assert!(futures_util::FutureExt::now_or_never(&mut stalled).is_none());
     locks.lock("other").run(async {}).await.unwrap();

@@ -16,8 +16,9 @@ use distlock::{
 use test_support::{Proxy, RedisServer, eventually, in_time};
 use tokio::{task::JoinSet, time::sleep};
 
-use super::{SOON, long_timeouts};
+use super::SOON;
 use crate::altered_store::AlteredStore;
+use crate::long_timeouts;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -26,7 +27,7 @@ fn stores(server: &RedisServer) -> [[LockManager; 2]; 2] {
     let store = MemoryStore::new();
     let labels = ["pod-7", "pod-8"];
     [
-        labels.map(|label| long_timeouts::builder(&server.url()).owner(label).build().unwrap()),
+        labels.map(|label| long_timeouts::builder().url(server.url()).owner(label).build().unwrap()),
         labels.map(|label| LockManager::builder().store(store.clone()).owner(label).build().unwrap()),
     ]
 }
@@ -161,7 +162,7 @@ async fn a_writer_that_holds_the_key_forgets_the_record_and_keeps_its_lease() {
 #[tokio::test]
 async fn full_memory_does_not_keep_done_work_from_being_noted() {
     let server = RedisServer::start();
-    let locks = long_timeouts::connect(&server.url()).await.unwrap();
+    let locks = long_timeouts::connect(server.url()).await.unwrap();
     let guard = locks.lock("k").once(DAY).acquire().await.unwrap();
     let _: () = server.command(&["CONFIG", "SET", "maxmemory", "1"]).await;
     assert!(locks.lock("l").acquire().await.is_err(), "the server refuses to write");
@@ -229,8 +230,8 @@ async fn the_lease_goes_on_until_the_work_is_noted_and_a_note_that_failed_is_tol
     let proxy = Proxy::to(server.port()).await;
 
     let (locks, near) = (
-        long_timeouts::connect(&proxy.url()).await.unwrap(),
-        long_timeouts::connect(&server.url()).await.unwrap(),
+        long_timeouts::connect(proxy.url()).await.unwrap(),
+        long_timeouts::connect(server.url()).await.unwrap(),
     );
     let lock = |key| locks.lock(key).once(DAY);
     let guard = lock("k").acquire().await.unwrap();

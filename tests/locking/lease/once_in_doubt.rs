@@ -10,7 +10,8 @@ use tokio::{
     time::timeout,
 };
 
-use super::{SOON, long_timeouts};
+use super::SOON;
+use crate::long_timeouts;
 
 struct Setup {
     server: RedisServer,
@@ -22,7 +23,7 @@ impl Setup {
     async fn new() -> Self {
         let server = RedisServer::start();
         let proxy = Proxy::to(server.port()).await;
-        let locks = long_timeouts::connect(&proxy.url()).await.unwrap();
+        let locks = long_timeouts::connect(proxy.url()).await.unwrap();
         Self { server, proxy, locks }
     }
 
@@ -59,7 +60,7 @@ async fn a_repeated_acquire_recognises_its_own_lease() {
 async fn a_repeated_completion_succeeds_and_leaves_the_next_holder_alone() {
     let setup = Setup::new().await;
     let release = setup.release_without_reply(setup.once().acquire().await.unwrap()).await;
-    let rival = long_timeouts::connect(&setup.server.url()).await.unwrap();
+    let rival = long_timeouts::connect(setup.server.url()).await.unwrap();
     let next = rival.lock("k").acquire().await.unwrap();
     setup.lose_replies();
     in_time(SOON, release).await.unwrap().unwrap();
@@ -113,7 +114,7 @@ async fn a_lease_that_the_completion_may_have_released_is_not_handed_over_locall
         () = eventually(SOON, async || !setup.server.has("lock:k").await) => {}
     }
     setup.proxy.let_replies_flow(true);
-    let rival = long_timeouts::connect(&setup.server.url()).await.unwrap();
+    let rival = long_timeouts::connect(setup.server.url()).await.unwrap();
     let next = rival.lock("k").acquire().await.unwrap();
     let waiter = tokio::spawn(setup.locks.lock("k").fair(false).wait_forever().acquire());
     eventually(SOON, async || rival.inspect("k").await.unwrap().unwrap().waiters == Some(1)).await;

@@ -13,8 +13,9 @@ use distlock::{LockError, LockManager, LostReason, StoreError, StoreErrorKind};
 use test_support::{Proxy, RedisServer, eventually, in_time};
 use tokio::time::Instant;
 
-use super::{A_DAY, SOON, long_timeouts, lost};
+use super::{A_DAY, SOON, lost};
 use crate::altered_store::{AlteredStore, Operation};
+use crate::long_timeouts;
 
 /// Returns how often the server has renewed a lease.
 async fn renewals(server: &RedisServer) -> u64 {
@@ -31,8 +32,8 @@ async fn renewed(server: &RedisServer, times: u64) {
 async fn a_body_keeps_its_lock_for_many_ttls() {
     let server = RedisServer::start();
     let (locks, rival) = (
-        long_timeouts::connect(&server.url()).await.unwrap(),
-        long_timeouts::connect(&server.url()).await.unwrap(),
+        long_timeouts::connect(server.url()).await.unwrap(),
+        long_timeouts::connect(server.url()).await.unwrap(),
     );
     let held = locks.lock("job").ttl(Duration::from_secs(1)).run(async {
         // A third of the ttl is between two of them.
@@ -65,7 +66,7 @@ async fn a_renewal_answered_after_the_lease_does_not_revive_it() {
     let server = RedisServer::start();
     let proxy = Proxy::to(server.port()).await;
     // The response is held back for the last second of the lease, which would race with the default timeout.
-    let locks = long_timeouts::connect(&proxy.url()).await.unwrap();
+    let locks = long_timeouts::connect(proxy.url()).await.unwrap();
     let ttl = Duration::from_secs(2);
     let guard = locks.lock("job").ttl(ttl).renew(false).acquire().await.unwrap();
     // Loads the script into the server.
@@ -90,7 +91,7 @@ async fn a_renewal_answered_after_the_lease_does_not_revive_it() {
 #[tokio::test]
 async fn a_released_lease_is_not_renewed() {
     let server = RedisServer::start();
-    let locks = long_timeouts::connect(&server.url()).await.unwrap();
+    let locks = long_timeouts::connect(server.url()).await.unwrap();
     let ttl = Duration::from_secs(1);
     let released = locks.lock("job").ttl(ttl).acquire().await.unwrap();
     let dropped = locks.lock("other").ttl(ttl).acquire().await.unwrap();
@@ -207,7 +208,7 @@ async fn renewals_do_not_wait_for_each_others_answers() {
 #[tokio::test]
 async fn a_task_that_blocks_the_runtime_loses_no_lock() {
     let server = RedisServer::start();
-    let (locks, ttl) = (long_timeouts::connect(&server.url()).await.unwrap(), Duration::from_secs(1));
+    let (locks, ttl) = (long_timeouts::connect(server.url()).await.unwrap(), Duration::from_secs(1));
     let held = locks.lock("job").ttl(ttl).acquire().await.unwrap();
     std::thread::sleep(ttl * 3);
     held.release().await.unwrap();

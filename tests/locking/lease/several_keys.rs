@@ -10,8 +10,9 @@ use distlock::{LockError, LockManager, LostReason, OnLost, StoreErrorKind};
 use test_support::{RedisServer, eventually, in_time};
 use tokio::time::{Instant, sleep};
 
-use super::{A_DAY, SOON, long_timeouts, lost};
+use super::{A_DAY, SOON, lost};
 use crate::altered_store::{AlteredStore, Operation};
+use crate::long_timeouts;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -96,7 +97,7 @@ async fn a_busy_key_is_named_and_the_others_are_free_again() {
 #[tokio::test]
 async fn the_loss_of_each_key_stops_the_body_and_frees_the_others() {
     let server = RedisServer::start();
-    let locks = long_timeouts::connect(&server.url()).await.unwrap();
+    let locks = long_timeouts::connect(server.url()).await.unwrap();
     for lost_key in ["a", "b", "c"] {
         let lock = locks.lock_all(["a", "b", "c"]).ttl(SECOND * 2);
         let delete = async {

@@ -10,7 +10,7 @@ use super::{
     LONG, REDIS_KEY, TIMEOUT, await_waiters, client::Client, connect, granted, is_busy, read, reader,
     wait_for, writer,
 };
-use crate::lease::long_timeouts;
+use crate::long_timeouts;
 
 /// How long a polling writer's entry counts after its latest request.
 const ENTRY_TTL: Duration = Duration::from_millis(1200);

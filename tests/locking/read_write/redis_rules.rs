@@ -16,7 +16,7 @@ use super::{
     KEY, LONG, REDIS_KEY, TIMEOUT, await_waiters, client::Client, connect, granted, is_busy, read, reader,
     reader_count, wait_for, write, writer,
 };
-use crate::lease::long_timeouts;
+use crate::long_timeouts;
 
 const MINUTE: Duration = Duration::from_secs(60);
 

@@ -5,7 +5,7 @@ use futures_util::future::join_all;
 use test_support::{RedisServer, eventually};
 
 use super::{KEY, LONG, TIMEOUT, connect, read, reader};
-use crate::lease::long_timeouts;
+use crate::long_timeouts;
 
 /// Returns how many commands the server has run for the scripts of readers.
 async fn commands(server: &RedisServer) -> u64 {

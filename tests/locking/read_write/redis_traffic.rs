@@ -12,7 +12,7 @@ use super::{
     REDIS_KEY, TIMEOUT, assert_readers_and_writers_take_turns, await_waiters, client::Client, connect,
     granted, is_busy, read, reader, reader_count, wait_for, write, writer,
 };
-use crate::lease::long_timeouts;
+use crate::long_timeouts;
 
 #[tokio::test]
 async fn a_writer_sends_the_commands_of_a_plain_lock() {

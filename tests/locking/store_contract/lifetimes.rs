@@ -8,14 +8,14 @@ use distlock::{
 use test_support::{RedisServer, eventually, in_time};
 use tokio::task::JoinHandle;
 
-use crate::lease::long_timeouts;
+use crate::long_timeouts;
 
 const SOON: Duration = Duration::from_secs(5);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const MINUTE: Duration = Duration::from_secs(60);
 
 async fn manager(server: &RedisServer) -> LockManager {
-    long_timeouts::connect(&server.url()).await.unwrap()
+    long_timeouts::connect(server.url()).await.unwrap()
 }
 
 fn wait_for(request: LockRequest) -> JoinHandle<LockGuard> {
@@ -80,7 +80,7 @@ async fn a_fencing_counter_lasts_for_its_lifetime_whichever_way_the_token_was_dr
     for (set, lifetime) in [(None, DAY * 2), (Some(DAY * 10), DAY * 10)] {
         let server = RedisServer::start();
         let manager = async || {
-            let builder = long_timeouts::builder(&server.url());
+            let builder = long_timeouts::builder().url(server.url());
             let builder = if let Some(lifetime) = set { builder.fence_lifetime(lifetime) } else { builder };
             builder.connect().await.unwrap()
         };
@@ -138,7 +138,7 @@ async fn a_fencing_counter_that_a_quorum_raises_lasts_for_its_lifetime() {
     let servers: [RedisServer; 3] = std::array::from_fn(|_| RedisServer::start());
     let hosts: Vec<_> = servers.iter().map(|server| format!("127.0.0.1:{}", server.port())).collect();
     let url = format!("redlock://{}", hosts.join(","));
-    let locks = long_timeouts::builder(&url).restart_delay(Duration::ZERO).fence_lifetime(DAY * 10);
+    let locks = long_timeouts::builder().url(&url).restart_delay(Duration::ZERO).fence_lifetime(DAY * 10);
     let locks = locks.connect().await.unwrap();
     locks.lock("k").fenced().acquire().await.unwrap().release().await.unwrap();
     for (server, ahead) in servers.iter().zip(0_u64..) {

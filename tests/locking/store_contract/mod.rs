@@ -9,7 +9,7 @@ use distlock::{
 use distlock_store_tests::{contract, hand_over, heal, holders, once, permits, quorum_node};
 use test_support::{RedisServer, TempDir, eventually, in_time};
 
-use crate::lease::long_timeouts;
+use crate::long_timeouts;
 
 mod frozen_store;
 mod hidden_names;

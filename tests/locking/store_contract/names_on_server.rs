@@ -15,7 +15,7 @@ use distlock_core::__private::names_on_server;
 use test_support::{RedisServer, RewritingProxy, eventually, in_time};
 use tokio::{task::JoinHandle, time::Instant};
 
-use crate::lease::long_timeouts;
+use crate::long_timeouts;
 
 const SOON: Duration = Duration::from_secs(5);
 const TTL: Duration = Duration::from_secs(30);

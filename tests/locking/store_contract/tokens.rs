@@ -5,12 +5,12 @@ use std::time::Duration;
 use distlock::{Key, OwnerToken, Store};
 use test_support::RedisServer;
 
-use crate::lease::long_timeouts;
+use crate::long_timeouts;
 
 #[tokio::test]
 async fn a_token_is_the_next_above_a_counter_that_is_ahead_of_the_clock() {
     let server = RedisServer::start();
-    let locks = long_timeouts::connect(&server.url()).await.unwrap();
+    let locks = long_timeouts::connect(server.url()).await.unwrap();
     let token = async || {
         let guard = locks.lock("k").fenced().acquire().await.unwrap();
         let token = guard.fencing_token().unwrap().value();

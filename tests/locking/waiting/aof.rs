@@ -8,7 +8,7 @@ use test_support::RedisServer;
 use tokio::time::Instant;
 
 use super::SECOND;
-use crate::lease::long_timeouts;
+use crate::long_timeouts;
 
 /// The bytes that one hand-over with a renewal adds to the server's append-only file while this many others
 /// wait.

@@ -6,7 +6,7 @@ use test_support::{Proxy, RedisServer, eventually, in_time};
 use tokio::time::Instant;
 
 use super::{SOON, TIMEOUT, gets, manager, wait_in_queue};
-use crate::lease::long_timeouts;
+use crate::long_timeouts;
 
 #[tokio::test]
 async fn a_waiter_whose_connection_broke_is_handed_the_key_without_delay() {

@@ -18,7 +18,7 @@ use super::{
     SECOND, SOON, TIMEOUT, gets, manager, own_questions, queue_has, queue_length, scripts, wait_for,
     wait_in_queue,
 };
-use crate::lease::long_timeouts;
+use crate::long_timeouts;
 
 const MINUTE: Duration = Duration::from_secs(60);
 

@@ -12,7 +12,7 @@ use test_support::{Proxy, RedisServer, eventually};
 use tokio::{sync::oneshot, time::sleep};
 
 use super::{SOON, TIMEOUT, gets, manager, queue_has, queue_length, wait_for, wait_in_queue};
-use crate::lease::long_timeouts;
+use crate::long_timeouts;
 
 #[tokio::test]
 async fn a_release_hands_the_key_over_without_a_request_of_the_waiter() {
@@ -212,7 +212,7 @@ async fn waiters_poll_a_server_that_cannot_hand_over() {
 #[tokio::test]
 async fn a_release_hands_its_key_to_no_waiter_of_another_key() {
     let server = RedisServer::start();
-    let bare = async || long_timeouts::builder(&server.url()).namespace("").connect().await.unwrap();
+    let bare = async || long_timeouts::builder().url(server.url()).namespace("").connect().await.unwrap();
     let (holder, waiting) = (bare().await, bare().await);
     let (one, other) =
         (holder.lock("k").acquire().await.unwrap(), holder.lock("{k}").acquire().await.unwrap());

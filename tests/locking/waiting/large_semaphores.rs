@@ -15,13 +15,13 @@ use test_support::{Proxy, RedisServer, eventually};
 use tokio::time::sleep;
 
 use super::{SECOND, SOON, gets, queue_has, wait_for};
-use crate::lease::long_timeouts;
+use crate::long_timeouts;
 
 /// A TTL so long that no renewal adds to the count of commands.
 const NO_RENEWALS: Duration = Duration::from_secs(600);
 
 async fn manager(url: String) -> LockManager {
-    long_timeouts::builder(&url).ttl(NO_RENEWALS).connect().await.unwrap()
+    long_timeouts::builder().url(&url).ttl(NO_RENEWALS).connect().await.unwrap()
 }
 
 fn semaphore(locks: &LockManager, permits: usize) -> LockRequest {

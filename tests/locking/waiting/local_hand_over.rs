@@ -21,7 +21,7 @@ use tokio::{
 };
 
 use super::{SOON, gets, manager, own_questions, queue_has, queue_length, scripts, wait_for, wait_in_queue};
-use crate::lease::long_timeouts;
+use crate::long_timeouts;
 
 #[tokio::test]
 async fn fencing_tokens_rise_over_hand_overs_within_a_process() {
@@ -130,7 +130,7 @@ async fn local_hand_overs_leave_other_processes_their_share() {
 async fn a_lease_handed_over_locally_is_renewed_and_released_by_its_new_holder() {
     const TTL: Duration = Duration::from_secs(2);
     let server = RedisServer::start();
-    let locks = long_timeouts::builder(&server.url()).ttl(TTL).connect().await.unwrap();
+    let locks = long_timeouts::builder().url(server.url()).ttl(TTL).connect().await.unwrap();
     let held = locks.lock("k").acquire().await.unwrap();
     let waiter = wait_for(locks.lock("k").fair(false));
     queue_has(&server, 1).await;

@@ -10,7 +10,7 @@ use distlock::{LockGuard, LockManager, LockRequest};
 use test_support::{RedisServer, eventually, in_time};
 use tokio::task::{JoinError, JoinHandle};
 
-use crate::lease::long_timeouts;
+use crate::long_timeouts;
 
 mod aof;
 mod at_least;

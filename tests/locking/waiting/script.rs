@@ -6,7 +6,7 @@ use redis::Value;
 use test_support::RedisServer;
 use tokio::time::sleep;
 
-use crate::lease::long_timeouts;
+use crate::long_timeouts;
 
 const PASS_ON: &str = include_str!("../../../distlock-core/src/store/redis/lua/pass_on.lua");
 const ENTRY: &str = include_str!("../../../distlock-core/src/store/redis/lua/entry.lua");

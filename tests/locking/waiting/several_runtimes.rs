@@ -15,7 +15,7 @@ use tokio::{
 };
 
 use super::{SECOND, SOON, queue_has};
-use crate::lease::long_timeouts;
+use crate::long_timeouts;
 
 fn current_thread() -> Runtime {
     Builder::new_current_thread().enable_all().build().unwrap()
@@ -42,7 +42,7 @@ async fn hold(locks: &LockManager) -> LockGuard {
 fn a_waiter_whose_runtime_stands_still_is_passed_over() {
     let server = RedisServer::start();
     let (driven, still) = (current_thread(), current_thread());
-    let locks = driven.block_on(long_timeouts::connect(&server.url())).unwrap();
+    let locks = driven.block_on(long_timeouts::connect(server.url())).unwrap();
     let held = still.block_on(hold(&locks));
     // The holder could leave its lease to this one, which is in the lease's own runtime.
     let mut stuck = Box::pin(locks.lock("k").fair(false).wait_forever().acquire());
@@ -68,7 +68,7 @@ fn a_waiter_whose_runtime_stands_still_is_passed_over() {
 fn a_release_from_another_runtime_wakes_the_waiters_of_the_leases_own() {
     let server = RedisServer::start();
     let (mine, other) = (current_thread(), current_thread());
-    let locks = other.block_on(long_timeouts::connect(&server.url())).unwrap();
+    let locks = other.block_on(long_timeouts::connect(server.url())).unwrap();
     let (take_guard, guard) = oneshot::channel();
     let waiter = {
         let locks = locks.clone();
@@ -95,7 +95,7 @@ fn a_release_from_another_runtime_wakes_the_waiters_of_the_leases_own() {
 fn a_hand_over_that_another_runtime_is_told_of_ends_no_lease() {
     let server = RedisServer::start();
     let (mine, other) = (current_thread(), current_thread());
-    let locks = mine.block_on(long_timeouts::connect(&server.url())).unwrap();
+    let locks = mine.block_on(long_timeouts::connect(server.url())).unwrap();
     let held = mine.block_on(hold(&locks));
     // The server tells a waiter of its lease over the channel of its own runtime.
     let waited = mine.block_on(async {
@@ -106,7 +106,7 @@ fn a_hand_over_that_another_runtime_is_told_of_ends_no_lease() {
     });
     other.block_on(async {
         let _theirs =
-            long_timeouts::connect(&server.url()).await.unwrap().lock("theirs").acquire().await.unwrap();
+            long_timeouts::connect(server.url()).await.unwrap().lock("theirs").acquire().await.unwrap();
         let waiter = tokio::spawn(locks.lock("theirs").wait_forever().acquire());
         eventually(SECOND * 5, || async { server.waiters_of("lock:theirs").await == 1 }).await;
         let value: String = server.command(&["GET", "lock:k"]).await;
@@ -152,7 +152,7 @@ async fn turns_until(
 #[test]
 fn no_runtime_leaves_a_gap_in_which_nobody_has_the_key() {
     let server = RedisServer::start();
-    let locks = current_thread().block_on(long_timeouts::connect(&server.url())).unwrap();
+    let locks = current_thread().block_on(long_timeouts::connect(server.url())).unwrap();
     let end = Instant::now() + SECOND * 3;
     let gaps = Arc::new(Mutex::new((Instant::now(), Duration::ZERO)));
     let workers: Vec<_> = (0..3)

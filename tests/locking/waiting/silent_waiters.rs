@@ -8,7 +8,7 @@ use test_support::{Proxy, RedisServer, eventually, in_time};
 use tokio::time::{Instant, sleep};
 
 use super::{SECOND, SOON, gets, manager, queue_has, wait_in_queue};
-use crate::lease::long_timeouts;
+use crate::long_timeouts;
 
 const TTL: Duration = Duration::from_secs(30);
 

@@ -7,7 +7,7 @@ use test_support::{DelayingProxy, Delays, Proxy, RedisServer, eventually, in_tim
 use tokio::time::{Instant, sleep};
 
 use super::{SECOND, SOON, gets, manager, queue_has, wait_for};
-use crate::lease::long_timeouts;
+use crate::long_timeouts;
 
 const TTL: Duration = Duration::from_secs(600);
 

@@ -16,7 +16,7 @@ use test_support::{RedisServer, eventually, in_time};
 use tokio::{runtime::Builder, task::JoinSet, time::sleep};
 
 use super::{SECOND, SOON, gets, manager, own_questions, queue_has, scripts, wait_for};
-use crate::lease::long_timeouts;
+use crate::long_timeouts;
 
 /// Long enough that no lease is renewed during a test.
 const TTL: Duration = Duration::from_secs(3600);

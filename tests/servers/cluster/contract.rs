@@ -8,7 +8,7 @@ use distlock_store_tests::{contract, hand_over, heal, once, permits, quorum_node
 use super::{SOON, connect, key, shared, store_of};
 use test_support::in_time;
 
-use crate::quorum::long_timeouts;
+use crate::long_timeouts;
 
 #[tokio::test]
 async fn a_cluster_keeps_the_contract() {

@@ -7,7 +7,7 @@ use test_support::{RedisCluster, eventually, in_time};
 use tokio::{task::JoinHandle, time::sleep};
 
 use super::{MINUTE, NEXT_CHECK, SOON, connect, is_left_alone, load::Load, with_replicas};
-use crate::{payments::Payments, quorum::long_timeouts};
+use crate::{long_timeouts, payments::Payments};
 
 /// A cluster with replicas, whose primary 0 has a lock on the name.
 struct Scene {

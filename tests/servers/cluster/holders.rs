@@ -6,7 +6,7 @@ use distlock::{HolderKind, LockManager, LostReason};
 use test_support::{RedisCluster, eventually, in_time};
 
 use super::{SOON, own, shared};
-use crate::quorum::long_timeouts;
+use crate::long_timeouts;
 
 /// No lease expires during a test.
 const TTL: Duration = Duration::from_secs(600);

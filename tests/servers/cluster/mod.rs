@@ -6,7 +6,7 @@ use std::{sync::LazyLock, time::Duration};
 use distlock::{ClusterStore, Key, LockManager};
 use test_support::{RedisCluster, eventually};
 
-use crate::quorum::long_timeouts;
+use crate::long_timeouts;
 
 mod atomic_migration;
 mod contract;

@@ -5,7 +5,7 @@ use distlock_store_tests::{contract, hand_over};
 use test_support::{RedisServer, free_port};
 
 use super::{SOON, connect, key, own, shared};
-use crate::quorum::long_timeouts;
+use crate::long_timeouts;
 
 async fn refusal(url: &str) -> String {
     long_timeouts::connect(url).await.map(drop).unwrap_err().to_string()

@@ -14,7 +14,7 @@ use tokio::task::yield_now;
 use tracing::subscriber::set_default;
 
 use super::{SOON, renews_by_set, warnings::Warnings};
-use crate::quorum::long_timeouts;
+use crate::long_timeouts;
 
 /// The rules of a line `ACL SETUSER locks ..` in docs/redis.md, which follows a heading of this text.
 fn rules(heading: &str) -> Vec<String> {

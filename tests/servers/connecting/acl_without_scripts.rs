@@ -12,7 +12,7 @@ use distlock::{LockError, LostReason, Release};
 use test_support::{RedisServer, RewritingProxy, Words, eventually};
 
 use super::{SOON, lazy, own_releases};
-use crate::quorum::long_timeouts;
+use crate::long_timeouts;
 
 const FORBIDDEN: &str = "NOPERM this user has no permissions to run the eval command or its subcommand";
 const DELETE: &str =

@@ -10,7 +10,7 @@ use tokio::{
 };
 
 use super::works;
-use crate::quorum::long_timeouts;
+use crate::long_timeouts;
 
 /// Makes a call that must fail.
 pub(crate) async fn refused(request: LockRequest) -> LockError {

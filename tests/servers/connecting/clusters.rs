@@ -4,7 +4,7 @@ use distlock::{LockError, LockManager, Tls};
 use test_support::{RedisCluster, RedisServer, eventually};
 
 use super::{SOON, certificates::Authority, key_is_handed_over};
-use crate::quorum::long_timeouts;
+use crate::long_timeouts;
 
 /// The primary that has the key `k`.
 pub(crate) async fn server_of_k(cluster: &RedisCluster) -> &RedisServer {

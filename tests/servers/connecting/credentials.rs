@@ -8,7 +8,7 @@ use test_support::{RedisServer, eventually, in_time};
 use tokio::sync::watch;
 
 use super::{SOON, clusters::server_of_k, key_is_handed_over, wait_in_queue};
-use crate::quorum::long_timeouts;
+use crate::long_timeouts;
 
 /// Gives the current user, whose password is the same word, and each later one.
 #[derive(Clone)]

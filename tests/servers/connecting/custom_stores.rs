@@ -4,7 +4,7 @@ use distlock::{LockError, LockManager, MemoryStore, QuorumStore, RedisStore, Sto
 use test_support::RedisServer;
 
 use super::works;
-use crate::quorum::long_timeouts;
+use crate::long_timeouts;
 use crate::wrapped_store::Wrapped;
 
 fn redis(url: &str) -> RedisStore {

@@ -8,7 +8,7 @@ use test_support::{RedisServer, eventually, free_port};
 use tracing::subscriber::set_default;
 
 use super::{SOON, clients, lazy, warnings::Warnings, works};
-use crate::quorum::long_timeouts;
+use crate::long_timeouts;
 
 /// What a manager warns of when it connects to the server, which is all that it ever does.
 async fn warnings(server: &RedisServer) -> Vec<String> {

@@ -6,7 +6,7 @@ use distlock_store_tests::{contract, fencing, hand_over};
 use test_support::{RedisServer, eventually, in_time};
 
 use super::{SOON, key_is_handed_over};
-use crate::quorum::long_timeouts;
+use crate::long_timeouts;
 
 /// Hands keys over, with and without fencing tokens. The server tells the waiter by a message.
 pub(crate) async fn waiters_are_told(server: &RedisServer, one: &LockManager, other: &LockManager) {

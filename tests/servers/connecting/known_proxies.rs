@@ -7,7 +7,7 @@ use test_support::{RedisServer, RewritingProxy, Words, eventually, in_time};
 use tokio::time::sleep;
 
 use super::{SOON, works};
-use crate::quorum::long_timeouts;
+use crate::long_timeouts;
 
 /// Checks that a lock is renewed in the background, and that a fenced waiter gets it after its release.
 async fn locks_work_through(url: &str, server: &RedisServer) {

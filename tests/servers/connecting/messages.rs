@@ -14,7 +14,7 @@ use test_support::{RedisServer, RewritingProxy};
 use tokio::net::TcpStream;
 
 use super::bad_input::refused;
-use crate::quorum::long_timeouts;
+use crate::long_timeouts;
 
 #[test]
 fn an_error_is_cloned_sent_and_shared() {

@@ -12,7 +12,7 @@ use distlock::{LockError, LockGuard, LockManager, StoreErrorKind};
 use test_support::{RedisServer, eventually, in_time};
 use tokio::task::JoinHandle;
 
-use crate::quorum::long_timeouts;
+use crate::long_timeouts;
 
 mod acl;
 mod acl_without_scripts;

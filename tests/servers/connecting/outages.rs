@@ -7,7 +7,7 @@ use test_support::{Proxy, RedisServer, eventually, free_port, in_time};
 use tokio::{net::TcpListener, time::sleep};
 
 use super::{SOON, fault, lazy, wait_in_queue, works};
-use crate::quorum::long_timeouts;
+use crate::long_timeouts;
 
 #[tokio::test]
 async fn a_server_that_is_down_at_first_is_used_when_it_is_up() {

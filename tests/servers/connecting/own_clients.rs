@@ -8,7 +8,7 @@ use test_support::{RedisCluster, RedisServer, eventually, in_time};
 use tokio::task::spawn_blocking;
 
 use super::{SOON, key_is_handed_over};
-use crate::quorum::long_timeouts;
+use crate::long_timeouts;
 
 fn client(server: &RedisServer) -> Client {
     Client::open(server.url()).unwrap()

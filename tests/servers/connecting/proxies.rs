@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use tracing::subscriber::set_default;
 
 use super::{SOON, warnings::Warnings, works};
-use crate::quorum::long_timeouts;
+use crate::long_timeouts;
 
 /// Starts a proxy that closes a connection over which one of the words is sent.
 async fn hangs_up_on(hated: &'static [&'static str], server: u16) -> RewritingProxy {

@@ -10,7 +10,7 @@ use tokio::{
 };
 
 use super::{SOON, fault, lazy, own_releases, wait_in_queue, works};
-use crate::quorum::long_timeouts;
+use crate::long_timeouts;
 
 /// The rules are changed while a lock is held.
 #[tokio::test]

@@ -4,7 +4,7 @@ use distlock::LockManager;
 use test_support::RedisServer;
 
 use super::{certificates::Authority, key_is_handed_over};
-use crate::quorum::long_timeouts;
+use crate::long_timeouts;
 
 async fn works(locks: &LockManager) {
     locks.lock("k").acquire().await.unwrap().release().await.unwrap();

@@ -9,7 +9,7 @@ use test_support::{RedisServer, RewritingProxy, Words, eventually};
 use tracing::subscriber::set_default;
 
 use super::{SOON, lazy, own_releases, renews_by_set, warnings::Warnings, works};
-use crate::quorum::long_timeouts;
+use crate::long_timeouts;
 
 /// The reason why `connect` refuses the server.
 async fn refusal(url: &str) -> String {

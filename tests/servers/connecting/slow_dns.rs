@@ -14,7 +14,7 @@ use tokio::{
 };
 
 use super::{certificates::Authority, works};
-use crate::quorum::long_timeouts;
+use crate::long_timeouts;
 
 const LONG: Duration = Duration::from_secs(60);
 const NEVER: Duration = Duration::from_secs(86_400);

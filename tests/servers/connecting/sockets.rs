@@ -4,7 +4,7 @@ use distlock::StoreErrorKind;
 use test_support::RedisServer;
 
 use super::{Directory, clients, key_is_handed_over};
-use crate::quorum::long_timeouts;
+use crate::long_timeouts;
 
 /// Starts a server that listens at a Unix socket too. Returns the socket's path.
 fn server(settings: &[&str]) -> (RedisServer, String) {

@@ -10,7 +10,7 @@ use tokio::{
 };
 
 use super::{SOON, works};
-use crate::quorum::long_timeouts;
+use crate::long_timeouts;
 
 /// Bytes that are sent to the client once, in front of the next reply.
 type Stray = Arc<Mutex<&'static str>>;

@@ -10,7 +10,7 @@ use test_support::{RedisServer, RewritingProxy, Words, eventually, in_time};
 use tracing::subscriber::set_default;
 
 use super::{SOON, key_is_handed_over, warnings::Warnings};
-use crate::quorum::long_timeouts;
+use crate::long_timeouts;
 
 /// Waits twice behind a proxy that rewrites SUBSCRIBE. Returns how often SUBSCRIBE was sent.
 async fn waiters_poll_if_subscribe_becomes(rewrite: fn(Words) -> Words, cause: &str) -> u32 {

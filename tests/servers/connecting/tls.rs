@@ -15,7 +15,7 @@ use super::{
     forms::waiters_are_told,
     key_is_handed_over, works,
 };
-use crate::quorum::long_timeouts;
+use crate::long_timeouts;
 
 async fn connect(url: &str, tls: Tls) -> Result<LockManager, LockError> {
     long_timeouts::builder().url(url).tls(tls).connect().await

@@ -9,7 +9,7 @@ use super::{
     Directory,
     certificates::{Authority, Identity},
 };
-use crate::quorum::long_timeouts;
+use crate::long_timeouts;
 
 /// All URLs, without parameters.
 const URLS: &[&str] = &[

@@ -7,7 +7,7 @@ use test_support::RedisServer;
 use tracing::subscriber::set_default;
 
 use super::{warnings::Warnings, works};
-use crate::quorum::long_timeouts;
+use crate::long_timeouts;
 
 fn builder(url: &str) -> LockManagerBuilder {
     LockManager::builder().url(url)

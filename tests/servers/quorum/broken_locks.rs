@@ -9,7 +9,8 @@ use distlock::{
 use test_support::{eventually, in_time};
 use tokio::time::sleep;
 
-use super::{SOON, long_timeouts, nodes_with, quorum, servers};
+use super::{SOON, nodes_with, quorum, servers};
+use crate::long_timeouts;
 
 const TTL: Duration = Duration::from_secs(2);
 

@@ -5,6 +5,8 @@ use std::time::Duration;
 use distlock::LockManagerBuilder;
 use test_support::RedisServer;
 
+use crate::long_timeouts;
+
 mod broken_locks;
 mod contention;
 mod deciding_node;
@@ -15,7 +17,6 @@ mod kinds;
 mod late_node;
 mod late_nodes;
 mod leases;
-pub(crate) mod long_timeouts;
 mod restarts;
 mod servers;
 mod standing_runtimes;

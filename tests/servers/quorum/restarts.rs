@@ -8,7 +8,8 @@ use std::{
 use distlock::{LockError, LockManager, LockManagerBuilder, Setting};
 use test_support::{RedisServer, RewritingProxy, Words, eventually, free_port, in_time};
 
-use super::{SOON, long_timeouts, nodes_with, quorum, servers, url};
+use super::{SOON, nodes_with, quorum, servers, url};
+use crate::long_timeouts;
 
 #[tokio::test]
 async fn a_node_that_was_just_started_grants_nothing() {

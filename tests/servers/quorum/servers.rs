@@ -5,7 +5,8 @@ use std::time::Duration;
 use distlock::{LockError, StoreErrorKind};
 use test_support::{Proxy, RedisServer, eventually, in_time};
 
-use super::{NEVER, SOON, long_timeouts, nodes_with, quorum, servers, url};
+use super::{NEVER, SOON, nodes_with, quorum, servers, url};
+use crate::long_timeouts;
 
 #[tokio::test]
 async fn a_lock_is_acquired_and_released_on_all_nodes() {

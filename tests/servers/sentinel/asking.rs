@@ -4,7 +4,7 @@ use distlock::{LockManager, StoreErrorKind};
 use test_support::{RedisServer, Watched, eventually, free_port};
 
 use super::{SOON, refusal, works};
-use crate::quorum::long_timeouts;
+use crate::long_timeouts;
 
 /// Lets a sentinel name a server, whatever the others think.
 async fn watches(sentinel: &RedisServer, server: &RedisServer) {

@@ -12,7 +12,7 @@ use distlock::{FencingToken, LockGuard};
 use test_support::{Watched, eventually, in_time};
 
 use super::SOON;
-use crate::quorum::long_timeouts;
+use crate::long_timeouts;
 
 /// The latest holder of the key, and its fencing token.
 #[derive(Default)]

@@ -10,7 +10,7 @@ use test_support::{Proxy, RedisServer, Watched, eventually, free_port, in_time};
 use tokio::{runtime::Builder, sync::oneshot};
 
 use super::SOON;
-use crate::quorum::long_timeouts;
+use crate::long_timeouts;
 
 const TTL: Duration = Duration::from_secs(10);
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use distlock::{LockError, LockManager, StoreErrorKind};
 
-use crate::quorum::long_timeouts;
+use crate::long_timeouts;
 
 mod asking;
 mod failover;

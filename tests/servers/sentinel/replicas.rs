@@ -6,7 +6,7 @@ use distlock::{CheckState, CheckSubject, LockError, LockManager, StoreErrorKind}
 use test_support::{RedisServer, eventually, in_time};
 
 use super::SOON;
-use crate::quorum::long_timeouts;
+use crate::long_timeouts;
 
 /// A primary with two replicas.
 struct Replicated {

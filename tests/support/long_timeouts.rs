@@ -1,8 +1,11 @@
-//! Redis clients for all topics whose tests are not about timeouts. A busy machine can exceed the defaults.
+//! Clients for tests that are not about timeouts. A busy machine can exceed the defaults.
+//!
+//! `test-support` does not depend on distlock, so the test binaries include this file as a module.
+#![allow(dead_code, reason = "each binary uses a part")]
 
 use std::time::Duration;
 
-use distlock::{LockError, LockManager, LockManagerBuilder};
+use distlock::{LockError, LockManager, LockManagerBuilder, RedisStore};
 use test_support::in_time;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -20,8 +23,12 @@ pub(crate) fn url(url: &str) -> String {
     format!("{url}?connect_timeout={0}s&response_timeout={0}s", TIMEOUT.as_secs())
 }
 
+/// Opens a store at a URL that has no parameters.
+pub(crate) fn open(plain_url: &str) -> Result<RedisStore, LockError> {
+    RedisStore::open(&url(plain_url))
+}
+
 /// Returns the settings for a connection that a test opens with redis-rs.
-#[cfg(feature = "cluster")]
 pub(crate) fn config() -> redis::AsyncConnectionConfig {
     redis::AsyncConnectionConfig::new()
         .set_connection_timeout(Some(TIMEOUT))
