@@ -50,7 +50,7 @@ pub(crate) fn check(args: &Args, function: &Function, errors: &mut Errors) -> bo
 pub(crate) fn check_single_lock(args: &Args, below: &[Args], function: &Function) -> Result<()> {
     let span_of_respond = |args| find_setting(args, "respond").map(Spanned::span);
     let conflict = match &function.shape {
-        Shape::Locked(above) if mentions(above, "RespondWithError") => Some(Span::call_site()),
+        Shape::Locked(above) if mentions(above, "__RespondWithError") => Some(Span::call_site()),
         Shape::Locked(_) => span_of_respond(args),
         Shape::Async | Shape::Block { .. } => below.iter().find_map(span_of_respond),
     };

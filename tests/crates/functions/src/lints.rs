@@ -37,6 +37,7 @@ pub async fn two(first: u64, second: u64) -> Result<bool, LockError> {
 }
 
 /// Returns a future.
+#[forbid(clippy::implicit_return)]
 #[distributed_lock(key = "lints:{first}", on_error = |error| return Err(error.to_string()))]
 pub fn boxed(first: u64) -> Pin<Box<dyn Future<Output = Result<u64, String>> + Send>> {
     return Box::pin(async move {
