@@ -117,4 +117,9 @@ async fn the_provider_shares_its_permits_with_other_processes() {
         run(example("provider").env("DISTLOCK_URL", server.url_with_long_timeouts()));
     assert!(success && text.contains("20 requests"), "{text}{errors}");
     assert!(!text.contains("connection 0") && !text.contains("connection 1"), "{text}");
+
+    // There is a fifth permit, and no sixth.
+    let _more = [take().await.unwrap(), take().await.unwrap()];
+    let (_, text, errors) = run(example("provider").env("DISTLOCK_URL", server.url_with_long_timeouts()));
+    assert_eq!(text.matches("goes over connection 4").count(), 20, "{text}{errors}");
 }

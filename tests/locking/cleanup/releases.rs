@@ -112,33 +112,36 @@ async fn unanswered_releases_delay_no_other_and_are_given_up_after_their_ttl() {
 /// again. Renewals would wait, too.
 #[tokio::test]
 async fn many_guards_that_are_dropped_at_once_are_released_by_one_command_each() {
-    const GUARDS: u64 = 2_000;
+    const GUARDS: u64 = 20_000;
     let server = RedisServer::start();
     let proxy = Proxy::to(server.port()).await;
     let locks = manager(proxy.url()).await;
     // The first release loads its script.
     locks.lock("first").run(async {}).await.unwrap();
-    let acquires = (0..GUARDS).map(|number| locks.lock(format!("order:{number}")).acquire());
-    let held = try_join_all(acquires).await.unwrap();
+    let mut held = Vec::new();
+    for group in 0..GUARDS / 100 {
+        let acquires = (0..100).map(|number| locks.lock(format!("order:{group}:{number}")).acquire());
+        held.extend(try_join_all(acquires).await.unwrap());
+    }
     let kept = locks.lock("kept").acquire().await.unwrap();
     let releases = async || server.calls(&["eval", "evalsha"]).await;
     let unreleased = async || server.command::<u64>(&["DBSIZE"]).await - 1;
     let before = releases().await;
 
     proxy.let_replies_flow(false);
-    drop(held);
     let dropped = Instant::now();
+    drop(held);
     eventually(6 * SOON, async || unreleased().await < GUARDS).await;
     // Releases beyond the limit would arrive during this time.
     tokio::time::sleep(Duration::from_millis(200)).await;
     let in_flight = GUARDS - unreleased().await;
     // The limit starts at 128, and doubles after every 250 ms without a reply.
-    let doublings = (dropped.elapsed().as_millis() / 250).min(4);
+    let doublings = (dropped.elapsed().as_millis() / 250).min(32);
     assert!(in_flight <= 128 << doublings, "{in_flight} releases in flight");
 
     proxy.let_replies_flow(true);
     kept.renew().await.unwrap();
-    eventually(6 * SOON, async || unreleased().await == 0).await;
+    eventually(TTL / 3, async || unreleased().await == 0).await;
     let sent = releases().await - before;
     assert!(sent <= GUARDS + GUARDS / 10, "{sent} commands for {GUARDS} guards");
     assert_eq!(locks.failed_releases(), 0);

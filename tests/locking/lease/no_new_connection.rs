@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use distlock::{LockError, LockGuard, LockManager, LostReason};
 use futures_util::future::join_all;
-use test_support::{DelayingProxy, Delays, Proxy, RedisCluster, RedisServer};
+use test_support::{DelayingProxy, Delays, Proxy, RedisCluster, RedisServer, in_time};
 use tokio::{net::TcpListener, time::sleep};
 
 use super::SOON;
@@ -104,8 +104,8 @@ async fn a_lost_lock_names_why_its_renewals_failed() {
 #[tokio::test]
 async fn a_call_that_is_no_longer_polled_does_not_block_the_connection_that_it_began_to_open() {
     let server = RedisServer::start();
-    let locks = long_timeouts::builder().url(server.url()).build().unwrap();
+    let locks = long_timeouts::builder().url(server.url()).connect_timeout(10 * SOON).build().unwrap();
     let mut stalled = Box::pin(locks.lock("stalled").acquire());
     assert!(futures_util::FutureExt::now_or_never(&mut stalled).is_none());
-    locks.lock("other").run(async {}).await.unwrap();
+    in_time(SOON, locks.lock("other").run(async {})).await.unwrap();
 }

@@ -245,6 +245,6 @@ async fn a_shutdown_is_held_up_by_a_refusal_for_seconds_only() {
     server.command::<()>(&["ACL", "SETUSER", "app", "off"]).await;
     server.close_connections().await;
     guard.release().await.unwrap_err();
-    in_time(SOON * 6, locks.shutdown()).await;
+    in_time(SOON, locks.shutdown()).await;
     assert_eq!(locks.failed_releases(), 1);
 }

@@ -39,6 +39,9 @@ async fn a_lease_is_lost_when_a_majority_does_not_answer_within_its_validity() {
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert!(guard.is_held(), "a minority that hangs does not end it");
     servers[2].pause();
+    // The latest successful renewal was sent before the pause.
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert!(!guard.is_held());
     assert_eq!(in_time(SOON, guard.lost()).await, LostReason::Expired);
     servers[..3].iter().for_each(RedisServer::resume);
 }
