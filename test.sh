@@ -16,7 +16,8 @@ The tests need Rust 1.94 and a C compiler. A plain `cargo test` runs those that 
   ./test.sh long [NAME..]      what runs for minutes: all or some of the parts in tests/scripts/long.sh
   ./test.sh versions [NAME..]  the tests with a server, on each version of Redis, Valkey and PostgreSQL, or on some
 
-Everything else is an argument of `cargo test`, as in `./test.sh --test locking lease::renewal`.
+Everything else is an argument of `cargo test`, as in `./test.sh --test locking lease::renewal`. Such a selection
+ignores the tests that are marked with "needs ..". To run one of those, name it and add `-- --ignored`.
 USAGE
 }
 
@@ -47,17 +48,19 @@ source tests/scripts/programs.sh
 source tests/scripts/runner.sh
 source tests/scripts/long.sh
 
-# Starts a report with the requirements that this machine meets. `all` only skips tests for a server's version.
+# Starts a report with the requirements that this machine lacks. `all` only skips tests for a server's version.
 start_report_here() {
-    local met=(Redis)
-    if [ "$mode" = all ] || [ "$(id -u)" = 0 ]; then met+=(root); fi
-    if [ "$mode" = all ] || has_user_namespaces; then met+=("user namespaces"); fi
-    if [ "$mode" = all ] || has_fuse; then met+=("FUSE in a user namespace"); fi
-    if has_redis 7 0; then met+=("Redis 7"); fi
+    set --
+    if [ "$mode" != all ]; then
+        [ "$(id -u)" = 0 ] || set -- "$@" root
+        has_user_namespaces || set -- "$@" "user namespaces"
+        has_fuse || set -- "$@" "FUSE in a user namespace"
+    fi
+    has_redis 7 0 || set -- "$@" "Redis 7"
     # Valkey went from 8.1 to 9.0.
-    if has_redis 8 4; then met+=("Redis 8.4 or Valkey 9"); fi
-    if has_postgres 17; then met+=("PostgreSQL 17"); fi
-    start_report "${met[@]}"
+    has_redis 8 4 || set -- "$@" "Redis 8.4 or Valkey 9"
+    has_postgres 17 || set -- "$@" "PostgreSQL 17"
+    start_report "$@"
 }
 
 build_suite() {
@@ -89,10 +92,12 @@ suite_or_selection() {
         suite
         return
     fi
-    cargo test "${packages[@]}" "$@"
+    local status=0
+    cargo test "${packages[@]}" "$@" || status=$?
     # Arguments that name no target also apply to the binaries that Cargo leaves out.
     local target=' --(test|lib|doc|bins?|examples?)[ =]'
-    [[ " $* " =~ $target ]] || cargo test "${packages[@]}" "${with_servers[@]}" "$@"
+    [[ " $* " =~ $target ]] || cargo test "${packages[@]}" "${with_servers[@]}" "$@" || status=$?
+    return $status
 }
 
 ui() {

@@ -147,7 +147,8 @@ long_newest() {
     mkdir -p "$copy"
     find "$copy" -mindepth 1 -maxdepth 1 ! -name target -exec rm -rf {} +
     tar -c --exclude target --exclude .git . | tar -x -C "$copy"
-    cargo update --manifest-path "$copy/Cargo.toml"
+    # Cargo would otherwise hold back the versions that need a newer compiler than our `rust-version`.
+    CARGO_RESOLVER_INCOMPATIBLE_RUST_VERSIONS=allow cargo update --manifest-path "$copy/Cargo.toml"
     "$copy/test.sh"
 }
 # The oldest compilers that the manifests name. The `sqlx` feature needs a newer one than the rest.

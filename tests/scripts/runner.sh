@@ -4,19 +4,19 @@
 # `cargo test` runs all tests of a binary in one process. A process has one thread for renewals, so a test with thousands of
 # leases would delay the renewals of the other tests.
 #
-# A test that cannot run everywhere is marked as in `#[ignore = "needs root"]`. It runs if its requirement is in `available`,
-# and is otherwise reported as skipped. Other ignored tests are child processes, or belong to `./test.sh long`.
+# A test that cannot run everywhere is marked as in `#[ignore = "needs root"]`. It is reported as skipped if its requirement
+# is in `lacking`, and otherwise runs. Other ignored tests are child processes, or belong to `./test.sh long`.
 
 # Tests wait more than they compute.
 side_by_side=12
 
 # start_report REQUIREMENTS..
-# Starts an empty report, for a machine that meets these requirements.
+# Starts an empty report, for a machine that lacks these requirements.
 start_report() {
-    available=$(printf '%s\n' "$@")
+    lacking=$(printf '%s\n' "$@")
     results=$(mktemp -d)
     touch "$results"/{passed,failed,skipped}
-    export available results
+    export lacking results
 }
 
 # run_test DIRECTORY BINARY NAME
@@ -29,7 +29,7 @@ run_test() {
     if [ $status = 0 ] && grep -q ' 0 passed; 0 failed; 1 ignored;' "$log"; then
         requirement=$(sed -n 's/.* ignored, needs \([^;]*\).*/\1/p' "$log")
         [ -n "$requirement" ] || return 0
-        if ! grep -qxF "$requirement" <<<"$available"; then
+        if grep -qxF "$requirement" <<<"$lacking"; then
             echo "$label (needs $requirement)" >>"$results/skipped"
             return
         fi

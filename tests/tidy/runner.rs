@@ -29,7 +29,7 @@ fn the_report_ends_with_the_names_of_skipped_and_failed_tests_and_the_counts() {
     let run = |filter: &str| {
         bash(&format!(
             r#"source tests/scripts/runner.sh
-               start_report Redis
+               start_report FUSE
                run_tests {filter} <<<"$scratch|$scratch/sample"
                finish_report"#
         ))

@@ -122,7 +122,7 @@ fn keep_the_promises(services: &[Ended], longest: Duration) {
 }
 
 #[test]
-#[ignore = "needs the released version"]
+#[ignore = "run by `./test.sh long upgrade`"]
 fn locks_exclude_each_other_and_nobody_starves_while_services_are_replaced() {
     let server = Server::start();
     let start = |version| Service::start(version, &server.url(), 2, SHORT);
@@ -153,20 +153,20 @@ fn waits_behind(waiter: Version, holder: Version, pause: u32) {
 }
 
 #[test]
-#[ignore = "needs the released version"]
+#[ignore = "run by `./test.sh long upgrade`"]
 fn a_released_service_waits_behind_one_long_section_of_a_new_one() {
     waits_behind(Released, New, 0);
 }
 
 /// A process of the released version that is alone with its lock takes it by `SET NX`, whoever polls.
 #[test]
-#[ignore = "needs the released version"]
+#[ignore = "run by `./test.sh long upgrade`"]
 fn a_new_service_waits_behind_one_long_section_of_a_released_one_that_pauses() {
     waits_behind(New, Released, 300);
 }
 
 #[test]
-#[ignore = "needs the released version"]
+#[ignore = "run by `./test.sh long upgrade`"]
 fn a_new_service_goes_on_with_what_killed_ones_have_left() {
     let server = Server::start();
     let ttl = 3;
@@ -181,7 +181,7 @@ fn a_new_service_goes_on_with_what_killed_ones_have_left() {
 }
 
 #[test]
-#[ignore = "needs the released version"]
+#[ignore = "run by `./test.sh long upgrade`"]
 fn a_large_semaphore_keeps_its_limit_beside_released_services_with_64_permits() {
     const LIMIT: u32 = 100;
     let server = Server::start();

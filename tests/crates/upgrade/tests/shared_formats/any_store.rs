@@ -22,7 +22,7 @@ fn repeated(kind: &str, writer: Version, result: &'static str) -> &'static str {
 }
 
 #[tokio::test]
-#[ignore = "needs the old version"]
+#[ignore = "run by `./test.sh long upgrade`"]
 async fn waiters_of_both_versions_are_served_in_arrival_order_with_rising_tokens() {
     for [one, other] in DIRECTIONS {
         let server = Server::start();
@@ -48,7 +48,7 @@ async fn waiters_of_both_versions_are_served_in_arrival_order_with_rising_tokens
 }
 
 #[tokio::test]
-#[ignore = "needs the old version"]
+#[ignore = "run by `./test.sh long upgrade`"]
 async fn both_versions_count_the_same_permits_and_pass_them_to_each_other() {
     for versions in DIRECTIONS {
         let server = Server::start();
@@ -81,7 +81,7 @@ async fn both_versions_count_the_same_permits_and_pass_them_to_each_other() {
 }
 
 #[tokio::test]
-#[ignore = "needs the old version"]
+#[ignore = "run by `./test.sh long upgrade`"]
 async fn the_old_version_shares_the_first_64_permits_of_a_large_semaphore() {
     let server = Server::start();
     let mut old = Service::start(Version::Old, &server.url());
@@ -119,7 +119,7 @@ async fn the_old_version_shares_the_first_64_permits_of_a_large_semaphore() {
 }
 
 #[tokio::test]
-#[ignore = "needs the old version"]
+#[ignore = "run by `./test.sh long upgrade`"]
 async fn work_that_one_version_completed_is_not_repeated_by_the_other() {
     for kind in ["once", "replay 7"] {
         for versions in DIRECTIONS {
@@ -145,7 +145,7 @@ async fn work_that_one_version_completed_is_not_repeated_by_the_other() {
 }
 
 #[tokio::test]
-#[ignore = "needs the old version"]
+#[ignore = "run by `./test.sh long upgrade`"]
 async fn work_that_failed_in_one_version_is_taken_over_by_the_other() {
     for kind in ["once", "replay 7"] {
         for versions in DIRECTIONS {
@@ -166,7 +166,7 @@ async fn work_that_failed_in_one_version_is_taken_over_by_the_other() {
 }
 
 #[tokio::test]
-#[ignore = "needs the old version"]
+#[ignore = "run by `./test.sh long upgrade`"]
 async fn a_record_of_the_other_version_is_not_replayed_to_a_different_request() {
     // Without a common format, neither version can prove that the key was reused.
     let reused = if has_hashed_fingerprints() { "KeyReused" } else { "AlreadyDone" };
@@ -187,7 +187,7 @@ async fn a_record_of_the_other_version_is_not_replayed_to_a_different_request() 
 }
 
 #[tokio::test]
-#[ignore = "needs the old version"]
+#[ignore = "run by `./test.sh long upgrade`"]
 async fn an_old_writer_waits_for_earlier_readers_and_goes_before_later_ones() {
     let server = Server::start();
     let locks = LockManager::connect(&server.url()).await.unwrap();

@@ -5,7 +5,7 @@
 use crate::{Version, service::Service, setup::Server};
 
 #[tokio::test]
-#[ignore = "needs the old version"]
+#[ignore = "run by `./test.sh long upgrade`"]
 async fn a_killed_old_holder_keeps_its_lease() {
     for kind in ["fenced", "reader", "once"] {
         let server = Server::start();
@@ -26,7 +26,7 @@ async fn a_killed_old_holder_keeps_its_lease() {
 }
 
 #[tokio::test]
-#[ignore = "needs the old version"]
+#[ignore = "run by `./test.sh long upgrade`"]
 async fn the_old_version_waits_for_the_ttl_of_a_killed_new_holder() {
     let server = Server::start();
     let mut new = Service::start(Version::New, &server.url());
@@ -36,7 +36,7 @@ async fn the_old_version_waits_for_the_ttl_of_a_killed_new_holder() {
 }
 
 #[tokio::test]
-#[ignore = "needs the old version"]
+#[ignore = "run by `./test.sh long upgrade`"]
 async fn only_the_new_versions_permit_is_taken_over_when_both_holders_are_killed() {
     let server = Server::start();
     let [mut old, mut new, mut next] =
@@ -52,7 +52,7 @@ async fn only_the_new_versions_permit_is_taken_over_when_both_holders_are_killed
 }
 
 #[tokio::test]
-#[ignore = "needs the old version"]
+#[ignore = "run by `./test.sh long upgrade`"]
 async fn a_live_holder_keeps_its_lease_after_the_old_version_has_dropped_its_mark() {
     let server = Server::start();
     let [mut old, mut new, mut next] =

@@ -3,7 +3,7 @@
 use crate::{DIRECTIONS, service::Service, setup::Server};
 
 #[tokio::test]
-#[ignore = "needs the old version"]
+#[ignore = "run by `./test.sh long upgrade`"]
 async fn either_version_takes_over_from_the_other_only_after_a_kill() {
     for versions in DIRECTIONS {
         for kind in ["fenced", "reader", "once"] {

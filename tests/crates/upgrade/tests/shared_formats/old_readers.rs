@@ -3,7 +3,7 @@
 use crate::{DIRECTIONS, service::Service, setup::Server};
 
 #[tokio::test]
-#[ignore = "needs the old version"]
+#[ignore = "run by `./test.sh long upgrade`"]
 async fn readers_of_both_versions_share_a_key_and_take_turns_with_a_writer_of_either() {
     for versions in DIRECTIONS {
         let server = Server::start();

@@ -56,7 +56,7 @@ fn old_uses_version_1() -> bool {
 }
 
 #[tokio::test]
-#[ignore = "needs the old version"]
+#[ignore = "run by `./test.sh long upgrade`"]
 async fn old_processes_keep_working_and_can_restart_after_the_upgrade() {
     let server = PostgresServer::start();
     let mut old = Service::start(Old, &server.url());
@@ -70,7 +70,7 @@ async fn old_processes_keep_working_and_can_restart_after_the_upgrade() {
 }
 
 #[tokio::test]
-#[ignore = "needs the old version"]
+#[ignore = "run by `./test.sh long upgrade`"]
 async fn an_old_process_fails_on_a_new_database_and_changes_nothing() {
     let server = PostgresServer::start();
     let mut new = Service::start(New, &server.url());
@@ -83,7 +83,7 @@ async fn an_old_process_fails_on_a_new_database_and_changes_nothing() {
 }
 
 #[tokio::test]
-#[ignore = "needs the old version"]
+#[ignore = "run by `./test.sh long upgrade`"]
 async fn an_old_process_fails_and_changes_nothing_after_its_routines_were_dropped() {
     let server = used_database();
     server.execute(PostgresStore::SCHEMA).await;
@@ -98,7 +98,7 @@ async fn an_old_process_fails_and_changes_nothing_after_its_routines_were_droppe
 
 /// Both processes have found the database empty, so each is about to run its own script.
 #[tokio::test]
-#[ignore = "needs the old version"]
+#[ignore = "run by `./test.sh long upgrade`"]
 async fn the_schema_ends_up_current_if_both_versions_start_together() {
     for versions in DIRECTIONS {
         let server = PostgresServer::start();
@@ -124,7 +124,7 @@ async fn the_schema_ends_up_current_if_both_versions_start_together() {
 }
 
 #[tokio::test]
-#[ignore = "needs the old version"]
+#[ignore = "run by `./test.sh long upgrade`"]
 async fn an_upgrade_neither_waits_for_a_checked_transaction_nor_takes_its_key() {
     let server = PostgresServer::start();
     let mut old = Service::start(Old, &server.url());
@@ -144,7 +144,7 @@ async fn an_upgrade_neither_waits_for_a_checked_transaction_nor_takes_its_key() 
 }
 
 #[tokio::test]
-#[ignore = "needs the old version"]
+#[ignore = "run by `./test.sh long upgrade`"]
 async fn a_transaction_that_called_done_before_the_upgrade_decides_whether_the_work_is_repeated() {
     for commits in [true, false] {
         let server = PostgresServer::start();
@@ -169,7 +169,7 @@ async fn a_transaction_that_called_done_before_the_upgrade_decides_whether_the_w
 }
 
 #[tokio::test]
-#[ignore = "needs the old version"]
+#[ignore = "run by `./test.sh long upgrade`"]
 async fn an_old_ticket_passes_the_current_check_until_its_lock_is_released() {
     let server = used_database();
     server.execute(PostgresStore::SCHEMA).await;
@@ -186,7 +186,7 @@ async fn an_old_ticket_passes_the_current_check_until_its_lock_is_released() {
 }
 
 #[tokio::test]
-#[ignore = "needs the old version"]
+#[ignore = "run by `./test.sh long upgrade`"]
 async fn a_result_that_the_current_done_stored_for_either_version_is_replayed_by_both() {
     for versions in DIRECTIONS {
         for succeeds in [true, false] {
@@ -218,7 +218,7 @@ async fn pay(locks: &LockManager, server: &PostgresServer, amount: usize) -> Res
 }
 
 #[tokio::test]
-#[ignore = "needs the old version"]
+#[ignore = "run by `./test.sh long upgrade`"]
 async fn an_old_process_replays_the_result_of_commit_done() {
     let server = used_database();
     let locks = LockManager::connect(&server.url()).await.unwrap();
@@ -230,7 +230,7 @@ async fn an_old_process_replays_the_result_of_commit_done() {
 
 /// An old process refuses to connect unless its role may execute every routine, including those that it never calls.
 #[tokio::test]
-#[ignore = "needs the old version"]
+#[ignore = "run by `./test.sh long upgrade`"]
 async fn old_processes_still_connect_after_an_upgrade_where_new_routines_are_not_public() {
     let server = PostgresServer::start_with(&[], &[("pg_hba.conf", "host all all 127.0.0.1/32 trust")]);
     server.execute("ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON ROUTINES FROM PUBLIC").await;

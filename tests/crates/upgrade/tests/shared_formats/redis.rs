@@ -7,7 +7,7 @@ use crate::{DIRECTIONS, TIMEOUT, service::Service};
 /// A waiter that cannot read the notification still gets the lock when it next polls, which would hide an
 /// incompatible message. So the waiter's requests are blocked here.
 #[tokio::test]
-#[ignore = "needs the old version"]
+#[ignore = "run by `./test.sh long upgrade`"]
 async fn the_hand_over_message_of_the_other_version_is_enough_to_start_a_waiter() {
     for [one, other] in DIRECTIONS {
         for (kind, permits) in [("permits 1", 1), ("fenced", 1), ("permits 2", 2)] {

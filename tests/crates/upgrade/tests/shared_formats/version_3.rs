@@ -12,7 +12,7 @@ use crate::{
 
 /// Version 3 recognises `distlock.check` and `distlock.done` by words in their source.
 #[tokio::test]
-#[ignore = "needs the old version"]
+#[ignore = "run by `./test.sh long upgrade`"]
 async fn an_old_process_reconnects_after_the_upgrade_without_create_schema() {
     let server = used_database();
     let url = server.url() + "?create_schema=false";
@@ -32,7 +32,7 @@ async fn an_old_process_reconnects_after_the_upgrade_without_create_schema() {
 }
 
 #[tokio::test]
-#[ignore = "needs the old version"]
+#[ignore = "run by `./test.sh long upgrade`"]
 async fn an_old_process_adds_its_routines_to_a_new_database_and_replaces_nothing() {
     let server = PostgresServer::start();
     server.execute(PostgresStore::SCHEMA).await;
@@ -42,7 +42,7 @@ async fn an_old_process_adds_its_routines_to_a_new_database_and_replaces_nothing
 }
 
 #[tokio::test]
-#[ignore = "needs the old version"]
+#[ignore = "run by `./test.sh long upgrade`"]
 async fn an_old_process_still_warns_if_it_records_work_whose_transaction_is_open() {
     for is_open in [true, false] {
         // Without `fsync`, there would be another warning.
