@@ -103,6 +103,7 @@ long_upgrade() {
     build_with_postgres 265176f0
     build_with_postgres c6f732a7
     build_with_postgres a44b3ae0
+    build_with_postgres bf035f98
     # alongside COMMIT STORE TEST [ARGUMENTS..]
     alongside() {
         echo "alongside $1 on $2"
@@ -124,6 +125,11 @@ long_upgrade() {
     alongside c6f732a7 file shared_formats any_store:: file:: old_readers::
     alongside a44b3ae0 file shared_formats any_store:: file_takeover:: old_readers::
     alongside a44b3ae0 postgres shared_formats version_3::
+    # This release has the current schema, so the tests of the schema's upgrade do not apply.
+    for store in redis postgres file; do
+        alongside bf035f98 "$store" beside_released --nocapture
+        alongside bf035f98 "$store" shared_formats any_store:: old_readers::
+    done
     return $status
 }
 # The messages to mistakes under the attribute, from the newest compiler that can be had.
