@@ -3,6 +3,7 @@
 //! If the first name server is down, each lookup takes 5 s, which is longer than an attempt to connect may take. So a
 //! lookup continues after its attempt has timed out, and its result serves the next attempts. Those attempts also
 //! repeat the lookup in the background, to follow a name that has moved. The result of a fast lookup is never reused.
+//! A lookup counts as slow if it took at least a quarter of the connect timeout.
 //!
 //! Each lookup has its own thread. tokio's blocking pool belongs to one runtime, whose shutdown would wait for the
 //! lookup.

@@ -68,7 +68,7 @@ use tally::{Tally, Verdict, majority, majority_free_in, majority_holder};
 /// # Guarantees
 /// A lease is exclusive as long as all clocks run at about the same speed, and at most a minority of the
 /// nodes has lost its data within any one TTL. Fencing tokens increase from grant to grant regardless of what
-/// happens to the leases. The guarantees page of the guide has the exact conditions.
+/// happens to the leases. "Operating Redlock" in `distlock::guide::redis_failover` has the exact conditions.
 ///
 /// A custom node must itself grant no locks shortly after a restart in which it may have lost data. Only a
 /// `redlock://` URL applies a [restart delay](crate::LockManagerBuilder::restart_delay).
