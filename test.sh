@@ -64,7 +64,7 @@ start_report_here() {
 }
 
 build_suite() {
-    build_tests "${packages[@]}" "${with_servers[@]}" && build_tests "${packages[@]}"
+    build_tests "${packages[@]}" && build_tests "${packages[@]}" "${with_servers[@]}"
 }
 
 # Runs all tests of the selected packages.
