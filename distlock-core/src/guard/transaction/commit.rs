@@ -79,8 +79,9 @@ impl LockGuard {
     ///
     /// # Errors
     /// Returns the driver's error. If the cause is a lost lock, this method also marks that lock as lost, so a locked
-    /// function fails with [`LockError::Lost`](crate::LockError::Lost) whatever it returns. As with any commit, a
-    /// broken connection leaves the outcome unknown.
+    /// function fails with [`LockError::Lost`](crate::LockError::Lost) whatever it returns. That does not apply with
+    /// `on_lost = finish`, or if the server is unreachable. As with any commit, a broken connection
+    /// leaves the outcome unknown.
     ///
     /// A sqlx transaction that has already ended, as it does if a nested `begin` fails or is cancelled, fails
     /// with `sqlx::Error::Protocol`.
