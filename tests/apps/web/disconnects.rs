@@ -1,7 +1,11 @@
 //! A client disconnects while its handler's `COMMIT` is in flight, and then retries.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
+use actix_web::{HttpResponse, HttpServer, Route, dev::Service, web};
 use axum::{
     Router,
     extract::{Path, Request, State},
@@ -36,7 +40,8 @@ const COMMIT_HAS_FINISHED: &str = "SELECT EXISTS (SELECT FROM shipments WHERE id
 
 struct App {
     locks: LockManager,
-    database: PostgresServer,
+    /// Weak, because a worker of actix-web outlives the test, and must not keep the server running.
+    database: Weak<PostgresServer>,
     request_dropped: Notify,
 }
 
@@ -44,7 +49,7 @@ type Shared = State<Arc<App>>;
 
 /// Ships the order unless it already has a shipment. Only a lock keeps two such transactions apart.
 async fn ship(State(app): Shared, Path(id): Path<i64>) {
-    let mut client = app.database.client().await;
+    let mut client = app.database.upgrade().unwrap().client().await;
     let transaction = client.transaction().await.unwrap();
     let shipments = transaction.query("SELECT id FROM shipments WHERE order_id = $1", &[&id]).await.unwrap();
     if shipments.is_empty() {
@@ -76,18 +81,61 @@ async fn detached_middleware(
     Ok(next.run(request).await)
 }
 
-/// Lets the test wait until axum has noticed the disconnect.
-async fn report_drop(State(app): Shared, request: Request, next: Next) -> Response {
-    struct NotifyOnDrop<'a>(&'a Notify);
+#[distributed_lock(key = "order:{id}", wait = SOON, respond, locks = app.locks)]
+async fn cancellable_actix_handler(app: web::Data<App>, id: web::Path<i64>) -> HttpResponse {
+    ship(State(app.into_inner()), Path(*id)).await;
+    HttpResponse::Ok().finish()
+}
 
-    impl Drop for NotifyOnDrop<'_> {
-        fn drop(&mut self) {
-            self.0.notify_one();
+#[distributed_lock(key = "order:{id}", wait = "1s", respond, detach, max_hold = "5m", locks = app.locks)]
+async fn detached_actix_handler(app: web::Data<App>, id: web::Path<i64>) -> HttpResponse {
+    ship(State(app.into_inner()), Path(*id)).await;
+    HttpResponse::Ok().finish()
+}
+
+/// Lets a test wait until the server has noticed a disconnect, and has dropped the request.
+pub(super) struct NotifyOnDrop<'a>(pub(super) &'a Notify);
+
+impl Drop for NotifyOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.notify_one();
+    }
+}
+
+async fn report_drop<F: Future>(app: Arc<App>, request: F) -> F::Output {
+    let _notify = NotifyOnDrop(&app.request_dropped);
+    request.await
+}
+
+enum Server {
+    Axum(fn(Arc<App>) -> MethodRouter<Arc<App>>),
+    Actix(fn() -> Route),
+}
+
+impl Server {
+    fn start(&self, app: Arc<App>, listener: TcpListener) {
+        match *self {
+            Self::Axum(route) => {
+                let report = |State(app), request, next: Next| report_drop(app, next.run(request));
+                let router = Router::new()
+                    .route("/orders/{id}", route(Arc::clone(&app)))
+                    .layer(from_fn_with_state(Arc::clone(&app), report))
+                    .with_state(app);
+                tokio::spawn(async move { axum::serve(listener, router).await });
+            }
+            Self::Actix(route) => {
+                let server = HttpServer::new(move || {
+                    let app = Arc::clone(&app);
+                    actix_web::App::new()
+                        .app_data(web::Data::from(Arc::clone(&app)))
+                        .route("/orders/{id}", route())
+                        .wrap_fn(move |request, next| report_drop(Arc::clone(&app), next.call(request)))
+                });
+                let server = server.workers(1).disable_signals().listen(listener.into_std().unwrap());
+                tokio::spawn(server.unwrap().run());
+            }
         }
     }
-
-    let _notify = NotifyOnDrop(&app.request_dropped);
-    next.run(request).await
 }
 
 #[derive(Debug, PartialEq)]
@@ -97,58 +145,70 @@ struct Outcome {
     shipments: i64,
 }
 
-async fn disconnect_and_retry(route: impl FnOnce(Arc<App>) -> MethodRouter<Arc<App>>) -> Outcome {
+async fn disconnect_and_retry(server: Server) -> Outcome {
     let redis = RedisServer::start();
-    let database = PostgresServer::start();
+    let database = Arc::new(PostgresServer::start());
     database.execute(SCHEMA).await;
     let locks = LockManager::connect(redis.url_with_long_timeouts()).await.unwrap();
-    let app = Arc::new(App { locks, database, request_dropped: Notify::new() });
-    let router = Router::new()
-        .route("/orders/{id}", route(Arc::clone(&app)))
-        .layer(from_fn_with_state(Arc::clone(&app), report_drop))
-        .with_state(Arc::clone(&app));
+    let app = Arc::new(App { locks, database: Arc::downgrade(&database), request_dropped: Notify::new() });
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    tokio::spawn(async move { axum::serve(listener, router).await });
+    server.start(Arc::clone(&app), listener);
     let retry = async || {
         let request = reqwest::Client::new().post(format!("http://{address}/orders/42"));
         in_time(SOON, request.send()).await.unwrap().status().as_u16()
     };
 
-    let blocker = app.database.client().await;
+    let blocker = database.client().await;
     blocker.batch_execute("SELECT pg_advisory_lock(1)").await.unwrap();
     let mut client = TcpStream::connect(address).await.unwrap();
     client.write_all(b"POST /orders/42 HTTP/1.1\r\nhost: shop\r\ncontent-length: 0\r\n\r\n").await.unwrap();
-    eventually(SOON, || app.database.value(COMMIT_IS_BLOCKED)).await;
+    eventually(SOON, || database.value(COMMIT_IS_BLOCKED)).await;
 
+    if let Server::Actix(_) = server {
+        // actix-web takes an orderly close for a half-closed connection, and only drops the handler after a reset.
+        client.set_zero_linger().unwrap();
+    }
     drop(client);
     in_time(SOON, app.request_dropped.notified()).await;
     let retry_during_commit = retry().await;
 
     blocker.batch_execute("SELECT pg_advisory_unlock(1)").await.unwrap();
-    eventually(SOON, || app.database.value(COMMIT_HAS_FINISHED)).await;
+    eventually(SOON, || database.value(COMMIT_HAS_FINISHED)).await;
     eventually(SOON, || async { !redis.has("lock:order:42").await }).await;
     let retry_after_commit = retry().await;
 
-    let shipments = app.database.value("SELECT count(*) FROM shipments").await;
+    let shipments = database.value("SELECT count(*) FROM shipments").await;
     Outcome { retry_during_commit, retry_after_commit, shipments }
 }
 
 #[tokio::test]
 async fn without_detach_a_retry_during_the_commit_ships_twice() {
-    let outcome = disconnect_and_retry(|_| post(cancellable_handler)).await;
+    let outcome = disconnect_and_retry(Server::Axum(|_| post(cancellable_handler))).await;
     assert_eq!(outcome, Outcome { retry_during_commit: 200, retry_after_commit: 200, shipments: 2 });
 }
 
 #[tokio::test]
 async fn a_detached_handler_ships_once() {
-    let outcome = disconnect_and_retry(|_| post(detached_handler)).await;
+    let outcome = disconnect_and_retry(Server::Axum(|_| post(detached_handler))).await;
     assert_eq!(outcome, Outcome { retry_during_commit: 409, retry_after_commit: 200, shipments: 1 });
 }
 
 #[tokio::test]
 async fn a_handler_behind_a_detached_middleware_ships_once() {
     let route = |app| post(ship).route_layer(from_fn_with_state(app, detached_middleware));
-    let outcome = disconnect_and_retry(route).await;
+    let outcome = disconnect_and_retry(Server::Axum(route)).await;
+    assert_eq!(outcome, Outcome { retry_during_commit: 409, retry_after_commit: 200, shipments: 1 });
+}
+
+#[tokio::test]
+async fn without_detach_a_reset_on_actix_web_ships_twice() {
+    let outcome = disconnect_and_retry(Server::Actix(|| web::to(cancellable_actix_handler))).await;
+    assert_eq!(outcome, Outcome { retry_during_commit: 200, retry_after_commit: 200, shipments: 2 });
+}
+
+#[tokio::test]
+async fn a_detached_actix_handler_ships_once_after_a_reset() {
+    let outcome = disconnect_and_retry(Server::Actix(|| web::to(detached_actix_handler))).await;
     assert_eq!(outcome, Outcome { retry_during_commit: 409, retry_after_commit: 200, shipments: 1 });
 }

@@ -157,3 +157,17 @@ fn a_detached_function_inherits_the_span_and_the_subscriber_of_its_caller() {
     runtime.block_on(detached(LockManager::in_memory()).instrument(info_span!("request"))).unwrap();
     assert_eq!(recorder.events("in the body")[0].parent.as_deref(), Some("request"));
 }
+
+#[distributed_lock(key = "detached", respond, detach, locks = locks)]
+async fn detached_handler(locks: LockManager) -> actix_web::HttpResponse {
+    tracing::info!(target: "distlock", "in the body");
+    actix_web::HttpResponse::Ok().finish()
+}
+
+#[actix_web::test]
+async fn a_detached_handler_that_is_not_send_inherits_the_span_of_its_caller() {
+    let (recorder, _guard) = Recorder::start();
+    recorder.limit_to(tracing::Level::INFO);
+    detached_handler(LockManager::in_memory()).instrument(info_span!("request")).await.unwrap();
+    assert_eq!(recorder.events("in the body")[0].parent.as_deref(), Some("request"));
+}

@@ -33,3 +33,10 @@ async fn computed(wanted: bool) -> Result<(), LockError> {
 async fn not_send(count: Rc<u8>) -> Result<u8, LockError> {
     Ok(*count)
 }
+
+#[distributed_lock(key = "k", detach)]
+async fn only_the_body_is_not_send() -> Result<String, LockError> {
+    let count = Rc::new(1);
+    tokio::task::yield_now().await;
+    Ok(count.to_string())
+}

@@ -7,7 +7,7 @@ use actix_web::{
     error::ErrorNotFound,
     http::StatusCode,
     post, routes,
-    web::{Data, Json, Path},
+    web::{Data, Json, Path, ServiceConfig},
 };
 use distlock::distributed_lock;
 use test_support::RedisServer;
@@ -111,16 +111,16 @@ async fn below_routes(todos: Data<Todos>, id: Path<u64>) -> impl Responder {
     "saved"
 }
 
-async fn serve() -> (RedisServer, Data<Todos>, Client) {
+fn handlers(app: &mut ServiceConfig) {
+    app.service((text, response, opaque, tuple, optional, result, io_result, detached));
+    app.service((once_result, once_opaque, lock_last, above_routes, below_routes));
+}
+
+pub(super) async fn serve(handlers: fn(&mut ServiceConfig)) -> (RedisServer, Data<Todos>, Client) {
     let server = RedisServer::start();
     let todos = Data::new(Todos::on(&server).await);
     let served = todos.clone();
-    let app = move || {
-        App::new()
-            .app_data(served.clone())
-            .service((text, response, opaque, tuple, optional, result, io_result, detached))
-            .service((once_result, once_opaque, lock_last, above_routes, below_routes))
-    };
+    let app = move || App::new().app_data(served.clone()).configure(handlers);
     let http = HttpServer::new(app).workers(1).disable_signals().bind("127.0.0.1:0").unwrap();
     let client = Client::new(http.addrs()[0].to_string());
     tokio::spawn(http.run());
@@ -129,7 +129,7 @@ async fn serve() -> (RedisServer, Data<Todos>, Client) {
 
 #[tokio::test]
 async fn every_return_type_reports_a_free_a_busy_and_a_lost_lock_and_an_outage() {
-    let (server, todos, client) = serve().await;
+    let (server, todos, client) = serve(handlers).await;
     let routes = [
         ("text", 200, "saved 1"),
         ("response", 201, "saved"),
@@ -148,7 +148,7 @@ async fn every_return_type_reports_a_free_a_busy_and_a_lost_lock_and_an_outage()
 
 #[tokio::test]
 async fn an_early_return_sends_the_handlers_own_response() {
-    let (_server, _, client) = serve().await;
+    let (_server, _, client) = serve(handlers).await;
     for route in ["optional", "result", "io_result"] {
         assert_eq!(client.post(route, FAILING).await.status(), 404, "{route}");
     }
@@ -156,6 +156,6 @@ async fn an_early_return_sends_the_handlers_own_response() {
 
 #[tokio::test]
 async fn once_does_not_record_a_handler_that_failed() {
-    let (_server, _, client) = serve().await;
+    let (_server, _, client) = serve(handlers).await;
     check_completion(&client, &[("once_result", 404), ("once_opaque", 502)]).await;
 }

@@ -1,6 +1,7 @@
 //! `respond` on handlers that were not written for distlock, through real HTTP.
 
 mod actix;
+mod actix_detached;
 mod axum;
 
 use std::{

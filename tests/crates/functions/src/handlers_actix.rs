@@ -53,6 +53,18 @@ async fn remove(locks: web::Data<LockManager>, id: web::Path<u64>) -> impl Respo
     format!("removed {id}")
 }
 
+#[distributed_lock(key = "order:{id}", ttl = 30, respond, detach, max_hold = "1m")]
+pub async fn ship(_request: actix_web::HttpRequest, id: web::Path<u64>) -> HttpResponse {
+    tokio::task::yield_now().await;
+    HttpResponse::Ok().json(*id)
+}
+
+#[distributed_lock(key = "order:{id}", detach, max_hold = "1m")]
+pub async fn cancel(id: web::Path<u64>) -> actix_web::Result<impl Responder> {
+    tokio::task::yield_now().await;
+    Ok(web::Json(*id))
+}
+
 /// Adds all handlers to an application.
 pub fn routes(config: &mut web::ServiceConfig) {
     config
