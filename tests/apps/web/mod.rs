@@ -13,5 +13,6 @@ mod shop;
 mod streams;
 #[cfg(unix)]
 mod termination;
+mod transactions;
 #[cfg(unix)]
 mod webhooks;
