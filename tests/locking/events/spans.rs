@@ -1,9 +1,9 @@
 //! The two spans of a call.
 
-use std::time::Duration;
+use std::{rc::Rc, time::Duration};
 
 use distlock::{LockError, LockManager, distributed_lock};
-use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, future::BoxFuture};
 use tokio::time::{sleep, timeout};
 use tracing::{Instrument, info_span};
 
@@ -138,6 +138,66 @@ fn an_instrument_below_the_attribute_covers_the_future_that_a_function_returns()
         let spans = recorder.spans(name);
         let parents: Vec<_> = spans.iter().map(|span| span.parent.as_deref()).collect();
         assert_eq!(parents, ["in_async_trait", "opaque_future", "boxed_future"].map(Some), "{name}");
+    }
+}
+
+struct Tenant {
+    name: Rc<str>,
+    locks: LockManager,
+}
+
+impl Tenant {
+    #[distributed_lock(key = "k", locks = self.locks)]
+    #[tracing::instrument(skip(self), fields(tenant = %self.name))]
+    fn call(&mut self) -> BoxFuture<'static, Result<(), LockError>> {
+        Box::pin(async move { Ok(()) })
+    }
+
+    #[distributed_lock(key = "k", locks = self.locks)]
+    #[tracing::instrument(skip(self))]
+    fn ends_with_boxed(&self) -> BoxFuture<'static, Result<(), LockError>> {
+        async move { Ok(()) }.boxed()
+    }
+
+    #[distributed_lock(key = "{id}", locks = self.locks)]
+    #[tracing::instrument(skip_all)]
+    fn skips_all(&self, id: u64) -> BoxFuture<'static, Result<(), LockError>> {
+        Box::pin(async move { Ok(()) })
+    }
+
+    #[distributed_lock(key = "{name}", locks = self.locks)]
+    #[tracing::instrument(name = "skips_some", skip(self, name))]
+    fn skips_some(&self, name: &str, id: u64) -> BoxFuture<'static, Result<u64, LockError>> {
+        Box::pin(async move { Ok(id) })
+    }
+}
+
+#[test]
+fn a_span_that_is_created_during_the_call_covers_the_future() {
+    let (recorder, _guard) = Recorder::start();
+    run_paused(async {
+        let mut tenant = Tenant { name: "acme".into(), locks: LockManager::in_memory() };
+        tenant.call().await.unwrap();
+        tenant.ends_with_boxed().await.unwrap();
+    });
+    assert_eq!(recorder.spans("call")[0].field("tenant"), "acme");
+    for name in ["distlock.acquire", "distlock.hold"] {
+        let spans = recorder.spans(name);
+        let parents: Vec<_> = spans.iter().map(|span| span.parent.as_deref()).collect();
+        assert_eq!(parents, ["call", "ends_with_boxed"].map(Some), "{name}");
+    }
+}
+
+#[test]
+fn a_skipped_argument_that_only_the_key_uses_does_not_change_the_parent() {
+    let (recorder, _guard) = Recorder::start();
+    run_paused(async {
+        let tenant = Tenant { name: "acme".into(), locks: LockManager::in_memory() };
+        tenant.skips_all(7).instrument(info_span!("parent")).await.unwrap();
+        tenant.skips_some("a", 7).instrument(info_span!("parent")).await.unwrap();
+    });
+    for name in ["skips_all", "skips_some"] {
+        assert_eq!(recorder.spans(name)[0].parent.as_deref(), Some("parent"), "{name}");
     }
 }
 

@@ -1,4 +1,4 @@
-//! The functions that need no attribute of another crate. They also compile in editions 2018 and 2021,
+//! The functions that need no web framework. They also compile in editions 2018 and 2021,
 //! without a warning: the crates of these editions begin with this file.
 #![deny(
     warnings,
@@ -18,6 +18,7 @@
 )]
 #![forbid(unsafe_code)]
 
+pub mod instrumented;
 pub mod jobs;
 pub mod services;
 pub mod signatures;

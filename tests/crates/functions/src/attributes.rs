@@ -44,3 +44,24 @@ pub async fn conditional(
     tokio::task::yield_now().await;
     Ok(id > 0)
 }
+
+/// Only the keys use the arguments, which causes no "unused variable" warning.
+#[async_trait::async_trait]
+pub trait OnlyInKeys {
+    #[distributed_lock(key = "{id}:{name.len()}")]
+    async fn template(&self, id: u64, #[cfg(not(target_os = "none"))] name: String) -> Result<(), LockError> {
+        Ok(())
+    }
+
+    #[distributed_lock(keys = names)]
+    #[distributed_lock(key = "{id}")]
+    async fn stacked(&self, names: Vec<String>, id: u64) -> Result<(), LockError> {
+        Ok(())
+    }
+
+    #[instrument(skip_all, err)]
+    #[distributed_lock(key = "{id}")]
+    async fn below_instrument(&self, id: u64) -> Result<(), LockError> {
+        Ok(())
+    }
+}
