@@ -11,6 +11,7 @@ mod failover;
 mod failover_delay;
 mod planned_failover;
 mod replicas;
+mod votes;
 
 /// Longer than a failover takes, which is three seconds. Sentinels whose votes are split try again after six
 /// seconds.
