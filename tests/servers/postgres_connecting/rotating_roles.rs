@@ -36,7 +36,7 @@ async fn connect_as_v1(url: &str) -> (LockManager, Arc<Mutex<Vault>>) {
     (builder.connect().await.unwrap(), vault)
 }
 
-/// Revokes the first role before an acquire, and the second before a renewal.
+/// Revokes the first role before an acquire, and the second before a renewal. The third can still read afterwards.
 async fn assert_survives_rotations(server: &PostgresServer, url: &str) {
     let (locks, vault) = connect_as_v1(url).await;
     let held = locks.lock("held").acquire().await.unwrap();
@@ -49,8 +49,18 @@ async fn assert_survives_rotations(server: &PostgresServer, url: &str) {
     vault.lock().unwrap().role = "v3";
     server.execute("CREATE ROLE v3 LOGIN IN ROLE app; REVOKE app FROM v2").await;
     held.renew().await.unwrap();
+
+    vault.lock().unwrap().role = "v4";
+    // PostgreSQL 13 does not have this role.
+    let reads = if server.value("SELECT to_regrole('pg_read_all_data') IS NOT NULL").await {
+        "GRANT pg_read_all_data TO v3"
+    } else {
+        "GRANT USAGE ON SCHEMA distlock TO v3; GRANT SELECT ON ALL TABLES IN SCHEMA distlock TO v3"
+    };
+    server.execute(&format!("CREATE ROLE v4 LOGIN IN ROLE app; {reads}; REVOKE app FROM v3")).await;
+    held.renew().await.unwrap();
     held.release().await.unwrap();
-    assert_eq!(vault.lock().unwrap().logins, 3);
+    assert_eq!(vault.lock().unwrap().logins, 4);
 }
 
 #[tokio::test]
@@ -59,19 +69,63 @@ async fn a_dropped_or_revoked_role_costs_no_call_and_no_lease() {
     assert_survives_rotations(&server, &server.url()).await;
 }
 
-#[tokio::test]
-async fn a_dropped_or_revoked_role_costs_no_call_and_no_lease_through_pgbouncer() {
-    let server = server_with_roles().await;
-    // The usual pool logs in as one fixed role. This one has server connections for each client's role.
+/// The usual pool logs in as one fixed role. This one has server connections for each client's role.
+fn pooler_for_roles(server: &PostgresServer) -> (PgBouncer, String) {
     let users = server.socket_directory().join("users.txt");
-    std::fs::write(&users, "\"v1\" \"\"\n\"v2\" \"\"\n\"v3\" \"\"\n").unwrap();
+    std::fs::write(&users, "\"v1\" \"\"\n\"v2\" \"\"\n\"v3\" \"\"\n\"v4\" \"\"\n").unwrap();
     let settings = format!(
         "auth_type = trust\nauth_file = {}\n[databases]\nroles = host=127.0.0.1 port={} dbname=postgres",
         users.display(),
         server.port()
     );
-    let pooler = PgBouncer::start_with(&server, 2, &settings);
-    assert_survives_rotations(&server, &format!("postgres://v1@127.0.0.1:{}/roles", pooler.port())).await;
+    let pooler = PgBouncer::start_with(server, 2, &settings);
+    let url = format!("postgres://v1@127.0.0.1:{}/roles", pooler.port());
+    (pooler, url)
+}
+
+#[tokio::test]
+async fn a_dropped_or_revoked_role_costs_no_call_and_no_lease_through_pgbouncer() {
+    let server = server_with_roles().await;
+    let (_pooler, url) = pooler_for_roles(&server);
+    assert_survives_rotations(&server, &url).await;
+}
+
+/// Runs `denial`, which makes fenced calls fail with `cause`, under a direct and a pooled manager.
+async fn assert_only_fenced_calls_fail(denial: &str, cause: &str) {
+    let server = server_with_roles().await;
+    let (_pooler, pooled) = pooler_for_roles(&server);
+    let managers = [connect_as_v1(&server.url()).await, connect_as_v1(&pooled).await];
+    server.execute(denial).await;
+    for (locks, vault) in managers {
+        let held = locks.lock("held").acquire().await.unwrap();
+        let error = locks.lock("fenced").fenced().acquire().await.unwrap_err();
+        assert_mentions(&error, cause);
+        assert_eq!(kind(&error), StoreErrorKind::Refused);
+        locks.lock("plain").run(async {}).await.unwrap();
+        held.renew().await.unwrap();
+        held.release().await.unwrap();
+        assert_eq!(vault.lock().unwrap().logins, 1);
+    }
+}
+
+#[tokio::test]
+async fn one_missing_grant_fails_no_later_call_that_works_without_it() {
+    let denial = "REVOKE INSERT ON distlock.fences FROM app";
+    assert_only_fenced_calls_fail(denial, "permission denied for table fences").await;
+}
+
+#[tokio::test]
+async fn a_denying_trigger_fails_no_later_call_that_it_allows() {
+    let denial = "CREATE FUNCTION deny() RETURNS trigger LANGUAGE plpgsql
+        AS $$ BEGIN RAISE insufficient_privilege USING MESSAGE = 'frozen for an audit'; END $$;
+        CREATE TRIGGER deny BEFORE INSERT ON distlock.fences FOR EACH ROW EXECUTE FUNCTION deny()";
+    assert_only_fenced_calls_fail(denial, "frozen for an audit").await;
+}
+
+#[tokio::test]
+async fn row_level_security_is_named_and_not_retried() {
+    let denial = "ALTER TABLE distlock.fences ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY";
+    assert_only_fenced_calls_fail(denial, "row-level security").await;
 }
 
 #[tokio::test]
