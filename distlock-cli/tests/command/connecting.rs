@@ -146,6 +146,7 @@ async fn a_server_with_certificates_is_reached_and_what_is_missing_is_named() {
         (&url, &[ca, name], 69, "set it with `--cert` and `--key`"),
         (&url, &[&["--cert", "app.pem"]], 64, "`--cert` and `--key` must be used together"),
         (&url, &[&["--cacert", "gone.pem"]], 64, "failed to read `gone.pem`: No such file"),
+        (&url, &[&["--cert", "app.pem", "--key", "-----BEGIN PRIVATE KEY-----"]], 64, "instead of a path"),
         (&url, &[&["--cacert", "app.key"]], 64, "the CA passed on the command line is not in PEM format"),
         (&plain, &[ca], 64, "`--sni` require a TLS URL, such as `rediss://host`"),
     ] {

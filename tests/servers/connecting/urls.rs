@@ -326,3 +326,48 @@ fn a_user_name_or_password_in_two_places_is_refused() {
         assert!(message.contains("twice") && message.contains("`.username(..)`"), "{message}");
     }
 }
+
+#[tokio::test]
+async fn the_parameters_of_other_clients_are_ignored_if_they_do_not_matter_for_locks() {
+    let server = RedisServer::start();
+    for parameters in [
+        "family=0",
+        "pool_size=100&idle_timeout=180s&",
+        "max_retries=-1&min_idle_conns=2&conn_max_lifetime=1.5h",
+        "decode_responses=True&encoding=utf-8&health_check_interval=30&retry_on_timeout=true&max_connections=50",
+    ] {
+        let url = format!("{}?namespace=shop&{parameters}", server.url());
+        let guard = long_timeouts::connect(url).await.unwrap().lock("k").acquire().await.unwrap();
+        assert!(server.has("shop:k").await, "{parameters}");
+        guard.release().await.unwrap();
+    }
+    for value in ["required", "CERT_REQUIRED"] {
+        builder(&format!("rediss://localhost?ssl_cert_reqs={value}")).build().unwrap();
+    }
+}
+
+#[test]
+fn the_parameters_of_other_clients_are_rejected_if_they_may_matter() {
+    for (url, reason) in [
+        ("redis://localhost?ssl_cert_reqs=required", "`rediss://`"),
+        ("rediss://localhost?ssl_cert_reqs=none", "always verifies"),
+        ("rediss://localhost?skip_verify=true", "unknown URL parameter"),
+        ("redis://localhost?socket_timeout=5", "`response_timeout`"),
+        ("redis://localhost?pool_size=5;namespace=shop", "separate parameters with `&`"),
+    ] {
+        let message = refused(builder(url));
+        assert!(message.contains(reason), "{url}: {message}");
+    }
+}
+
+#[test]
+fn pem_data_in_place_of_a_path_is_not_printed() {
+    for parameter in ["cacert", "cert", "key"] {
+        for data in
+            ["-----BEGIN+PRIVATE+KEY-----%0Ahunter2", &format!("LS0tLS1CRUdJT{}", "hunter2".repeat(9))]
+        {
+            let message = refused(builder(&format!("rediss://localhost?{parameter}={data}")));
+            assert!(message.contains("instead of a path"), "{message}");
+        }
+    }
+}

@@ -150,6 +150,20 @@ async fn variables_may_contain_pem_data_as_in_sqlx() {
 }
 
 #[test]
+fn pem_data_in_base64_is_not_printed() {
+    let encoded = "LS0tLS1CRUdJTiBQUklWQVRFIEtFWS0tLS0tClRoaXNJc09ubHlBVGVzdFRoaXNJc09ubHlBVGVzdAo";
+    let (server, certificate) = (trusting_server(&[]), Ca::new("ca").pem());
+    for variables in [
+        &[("PGSSLCERT", &*certificate), ("PGSSLKEY", encoded)][..],
+        &[("PGSSLCERT", encoded)],
+        &[("PGSSLROOTCERT", encoded)],
+    ] {
+        let output = connect_with(&server, &server.url(), variables);
+        assert!(output.contains("base64") && !output.contains(&encoded[40..]), "{output}");
+    }
+}
+
+#[test]
 fn an_invalid_variable_is_named() {
     let server = trusting_server(&[]);
     for variable in [

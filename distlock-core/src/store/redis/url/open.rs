@@ -5,7 +5,7 @@
 
 use super::{
     Kind, Scheme,
-    parameters::{Parameters, applies, may_show_names},
+    parameters::{Parameters, applies, is_ignored, may_show_names},
 };
 use crate::{
     store::{
@@ -99,6 +99,7 @@ fn applicable_parameters(query: &str, scheme: Scheme, is_socket: bool) -> String
             // redis-rs has already read these.
             "protocol" => {}
             "db" | "user" | "pass" if is_socket => {}
+            _ if is_ignored(name, value, scheme) => {}
             _ if !applies(name, scheme) => {
                 let may_show = may_show_names(query) && query::is_plain_name(name);
                 let advice = "it is unknown, or belongs to another kind of deployment; remove it";
