@@ -40,6 +40,12 @@ impl Service {
         async move { Ok(1) }
     }
 
+    #[distributed_lock(key = "{order.0}")]
+    #[instrument(skip_all)]
+    pub fn part_in_key(order: (u64, Rc<str>)) -> impl Future<Output = Outcome> + Send {
+        async move { Ok(1) }
+    }
+
     #[distributed_lock(key = "k")]
     #[instrument(skip_all, follows_from = [&cause])]
     pub fn follows(cause: Span) -> impl Future<Output = Outcome> {
