@@ -7,6 +7,7 @@ use crate::root;
 const TESTS: &str = r#"
     #[test] fn passes() {}
     #[test] fn fails() { panic!("the cause") }
+    #[test] fn exits() { std::process::exit(0) }
     #[test] fn crashes() { std::process::abort() }
     #[test] #[ignore = "needs Redis; a hint"] fn passes_with_redis() {}
     #[test] #[ignore = "needs Redis"] fn fails_with_redis() { panic!() }
@@ -37,9 +38,10 @@ fn the_report_ends_with_the_names_of_skipped_and_failed_tests_and_the_counts() {
     let ending = "
 SKIPPED: sample passes_elsewhere (needs FUSE)
 FAILED: sample crashes
+FAILED: sample exits
 FAILED: sample fails
 FAILED: sample fails_with_redis
-2 passed, 3 failed, 1 skipped
+2 passed, 4 failed, 1 skipped
 ";
     let (has_passed, output) = run("");
     assert!(!has_passed && output.contains("the cause") && output.ends_with(ending), "{output}");
