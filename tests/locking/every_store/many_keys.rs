@@ -41,6 +41,10 @@ async fn a_thousand_keys_are_held_together_and_lost_together(store: Fixture) {
 
 on_every_store!(a_thousand_keys_cost_no_other_holder_its_lease);
 async fn a_thousand_keys_cost_no_other_holder_its_lease(store: Fixture) {
+    if let Fixture::Memory(_) = store {
+        // This store does no I/O, so real time would only test whether the host stalls this thread for a TTL.
+        tokio::time::pause();
+    }
     let locks = store.manager("one").await;
     let other = locks.lock("other").ttl(SHORT_TTL).acquire().await.unwrap();
     // The other lease needs a renewal during these calls.
