@@ -5,7 +5,6 @@ mod axum;
 mod disconnects;
 mod examples;
 mod idempotency;
-#[cfg(feature = "tower")]
 mod layer;
 mod readme;
 mod respond;

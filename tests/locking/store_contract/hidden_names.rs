@@ -17,9 +17,7 @@ fn the_names_of_store_and_diagnosis_are_also_at_the_crate_root() {
     assert_same_at_root!(store: Acquired, Capabilities, DiagnosisFuture, Done, Enqueue, HandOver, Hint, HintFuture);
     assert_same_at_root!(store: HolderPages, Key, Moment, NextWaiter, OwnerToken, PageFuture<u8>, StoreFuture<u8>);
     assert_same_at_root!(store: MemoryStore, QuorumStore, RedisStore);
-    #[cfg(feature = "cluster")]
     assert_same_at_root!(store: ClusterStore);
-    #[cfg(feature = "postgres")]
     assert_same_at_root!(store: PostgresStore);
     assert_eq!(TypeId::of::<dyn distlock::Store>(), TypeId::of::<dyn store::Store>());
     assert_same_at_root!(diagnosis: Check, CheckState, CheckSubject, ClockDifference, Diagnosis, Right);
