@@ -24,7 +24,8 @@ use crate::{
 /// Longer than a comparison can take.
 const MARK_TTL: Duration = Duration::from_secs(3);
 
-/// Groups the reported addresses by server, in their order. `endpoint` has the servers' credentials and TLS settings.
+/// Groups the reported addresses by server, with those that worked first. `endpoint` has the servers' credentials
+/// and TLS settings.
 ///
 /// Two addresses count as different servers unless they are found to be the same before `deadline`.
 pub(super) async fn group_by_server(
@@ -33,9 +34,6 @@ pub(super) async fn group_by_server(
     settings: &RedisSettings,
     deadline: Instant,
 ) -> Vec<Vec<HostPort>> {
-    if reported.iter().all(|other| *other == reported[0]) {
-        return vec![reported];
-    }
     // Like the key of the preflight check, this cannot be the name of a lock.
     let key = &keys::channel(settings.common.namespace(), format!("vote{}", sys::random_uuid()));
     let identities = reported.into_iter().enumerate().map(|(number, reported)| async move {
@@ -45,8 +43,10 @@ pub(super) async fn group_by_server(
         let resolved = resolved.ok().and_then(Result::ok).unwrap_or_default();
         Identity { reported, resolved, mark: mark.ok().and_then(Result::ok) }
     });
+    let mut identities = join_all(identities).await;
+    identities.sort_by_key(|identity| identity.mark.is_none());
     let mut servers: Vec<Vec<Identity>> = Vec::new();
-    for identity in join_all(identities).await {
+    for identity in identities {
         match servers.iter_mut().find(|known| known.iter().any(|other| other.is_same_server(&identity))) {
             Some(server) => server.push(identity),
             None => servers.push(vec![identity]),
