@@ -5,7 +5,10 @@ use std::{os::unix::process::ExitStatusExt, time::Duration};
 
 use test_support::{RedisServer, eventually, in_time};
 
-use crate::{SOON, terminal::Screen};
+use crate::{
+    SOON,
+    terminal::{READS, Screen},
+};
 
 #[tokio::test]
 async fn a_command_can_read_from_the_terminal() {
@@ -80,16 +83,11 @@ async fn the_suspend_key_stops_the_job_and_fg_resumes_it() {
     let distlock = env!("CARGO_BIN_EXE_distlock");
     screen.press("PS1='$ '; echo be''gun\r").await;
     screen.wait_for(|text| text.contains("begun")).await;
-    screen
-        .press(&format!(
-            "{distlock} run order:42 -- sh -c 'read -r a; echo got $a; read -r b; echo then $b'\r"
-        ))
-        .await;
+    screen.press(&format!("{distlock} run order:42 -- {READS}\r")).await;
     eventually(SOON, async || server.has("lock:order:42").await).await;
     screen.press("one\r").await;
     screen.wait_for(|text| text.contains("\ngot one")).await;
-    screen.press("\x1a").await;
-    screen.wait_for(|text| text.contains("Stopped")).await;
+    screen.suspend_reader().await;
     screen.press("fg\r").await;
     // Wait until the shell has handed over the terminal, or the shell would read the input.
     screen.wait_for(|text| text.matches("run order:42").count() == 3).await;

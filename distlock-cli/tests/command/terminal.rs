@@ -6,13 +6,18 @@ use std::{
 };
 
 use pty_process::{OwnedReadPty, OwnedWritePty, Size};
+use test_support::eventually;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    process::Child,
+    process::{Child, Command},
     time::timeout,
 };
 
 use crate::{SOON, process::reset_ignored_signals};
+
+/// A command that prints its process ID, and reads two lines from the terminal. The screen only shows `got one` once it
+/// has the terminal.
+pub(crate) const READS: &str = "sh -c 'echo reader $$; read -r a; echo got $a; read -r b; echo then $b'";
 
 /// A program in a pseudo-terminal, and the emulated screen.
 pub(crate) struct Screen {
@@ -63,6 +68,23 @@ impl Screen {
     /// Presses keys.
     pub(crate) async fn press(&mut self, keys: &str) {
         self.input.write_all(keys.as_bytes()).await.expect("the terminal takes keys");
+    }
+
+    /// Presses Ctrl-Z, and waits until both the job and its [`READS`] command have stopped.
+    ///
+    /// A shell reports a stopped job as soon as its own child has stopped. A descendant that has not been scheduled since
+    /// is still inside `read`, and would consume the next key.
+    pub(crate) async fn suspend_reader(&mut self) {
+        let text = self.text();
+        let id = text.split("reader ").find_map(|rest| rest.split_whitespace().next()?.parse::<u32>().ok());
+        let id = id.unwrap_or_else(|| panic!("no reader has started:\n{text}")).to_string();
+        self.press("\x1a").await;
+        self.wait_for(|text| text.contains("Stopped")).await;
+        eventually(SOON, async || {
+            let state = Command::new("ps").args(["-o", "stat=", "-p", &id]).output().await.expect("ps runs");
+            state.stdout.trim_ascii().starts_with(b"T")
+        })
+        .await;
     }
 
     /// Closes the terminal, and returns the process.
