@@ -1,0 +1,46 @@
+//! An instance shuts down during a run, while another instance waits.
+
+use distlock::{MemoryStore, with_manager};
+use tokio::time::{Instant, sleep};
+
+use super::{SECOND, instance, interrupt};
+use crate::recipes::{
+    fake_chrono as chrono,
+    other_service::{self, counts},
+};
+
+include!("../short/nightly_job.rs");
+
+const GRACE_PERIOD: Duration = Duration::from_secs(10);
+
+async fn delete_old_rows(_due: DateTime<Utc>) -> Result<(), Error> {
+    other_service::request().await;
+    Ok(())
+}
+
+/// Replaces the instance that runs the job, and returns how long its drain took on the paused clock.
+async fn deploy() -> Duration {
+    let store = MemoryStore::new();
+    let old = instance(&store);
+    interrupt(with_manager(old.clone(), run_schedule())).await;
+    other_service::set_hangs(false);
+    tokio::spawn(with_manager(instance(&store), run_schedule()));
+    let start = Instant::now();
+    old.drain(GRACE_PERIOD).await;
+    let drain = start.elapsed();
+    sleep(60 * SECOND).await;
+    drain
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_short_run_finishes_and_is_not_repeated() {
+    assert!(deploy().await < GRACE_PERIOD);
+    assert_eq!((counts().received, counts().delivered), (1, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_run_is_cancelled_after_the_grace_period_and_repeated() {
+    other_service::set_hangs(true);
+    assert_eq!(deploy().await.as_secs(), GRACE_PERIOD.as_secs());
+    assert_eq!((counts().received, counts().delivered), (2, 1));
+}
