@@ -44,7 +44,7 @@ const STORE_RETRY_AFTER: Duration = Duration::from_secs(1);
 /// - With the `axum` feature, `LockError` and `Problem` implement `IntoResponse`. The response carries the
 ///   `LockError` in its extensions, for logging middleware.
 /// - With the `actix-web` feature, `LockError` implements `ResponseError`. `Problem` implements `Responder`,
-///   and converts into `HttpResponse`.
+///   and converts into `HttpResponse`. The 503 of a manager that is draining or shut down closes an HTTP/1 connection.
 /// - With the `tonic` feature, `LockError` and `Problem` convert into `Status`. The details include a
 ///   `google.rpc.ErrorInfo` with the domain `distlock` and the reason `LOCK_BUSY`, `LOCK_LOST`, `LOCK_DONE`,
 ///   `LOCK_KEY_REUSED`, `LOCK_STORE` or `LOCK_FAULT`.
