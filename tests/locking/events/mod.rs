@@ -4,6 +4,7 @@ use std::{future::Future, time::Duration};
 
 use tokio::runtime::Builder;
 
+mod dropped;
 mod file;
 mod health;
 mod idempotency;

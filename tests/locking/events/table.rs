@@ -2,7 +2,8 @@
 
 const PAGE: &str = include_str!("../../../docs/monitoring.md");
 /// The files with the tests that produce events.
-const TESTS: [&str; 11] = [
+const TESTS: [&str; 12] = [
+    include_str!("dropped.rs"),
     include_str!("file.rs"),
     include_str!("idempotency.rs"),
     include_str!("leaders.rs"),

@@ -4,6 +4,7 @@
 //! With a second argument, `drop` or `drain`, it prints whether children exit after doing that to what they inherit.
 //! With `store`, it prints whether the file that shows its life outlasts a child that drops the `file://` store.
 //! With `guard`, it prints what an inherited guard reports in a child.
+//! With `logging`, it prints what a child and its parent log when they drop a locked function.
 
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use tokio::runtime::{Builder, Runtime};
 
 mod guard;
 mod inherited;
+mod logging;
 
 const WORKERS: usize = 3;
 
@@ -23,6 +25,10 @@ fn main() {
     }
     if std::env::args().nth(2).is_some_and(|mode| mode == "guard") {
         guard::report(&url);
+        return;
+    }
+    if std::env::args().nth(2).is_some_and(|mode| mode == "logging") {
+        logging::report(&url);
         return;
     }
     if let Some(ending) = std::env::args().nth(2) {

@@ -76,3 +76,13 @@ fn an_inherited_guard_is_lost_in_the_child_and_held_in_the_parent() {
         assert_eq!(Vec::from_iter(text.lines()), expected, "{url}: {}", String::from_utf8_lossy(&errors));
     }
 }
+
+#[test]
+fn a_dropped_function_is_logged_in_the_parent_but_not_in_the_child() {
+    let server = RedisServer::start();
+    let args = [&server.url_with_long_timeouts(), "logging"];
+    let output = Command::new(env!("CARGO_BIN_EXE_prefork")).args(args).output().unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
+    assert!(text.starts_with("the child has exited: true\n"), "{text}");
+    assert_eq!(text.matches("dropped before it finished").count(), 1, "{text}");
+}
