@@ -361,6 +361,40 @@ fn the_parameters_of_other_clients_are_rejected_if_they_may_matter() {
 }
 
 #[test]
+fn an_ignored_value_cannot_swallow_a_database_or_another_server() {
+    for query in [
+        "family=0/2",
+        "health_check_interval=30/1",
+        "family=0/2&ttl=5",
+        "ssl_cert_reqs=required/2",
+        "family=0,redis://other",
+        "family=0,other:6379",
+    ] {
+        let servers =
+            ["redis://h", "rediss://h", "redis-sentinel://h/orders", "redlock://a,b,c", "unix:///redis.sock"];
+        let connected = servers.map(|server| refused(builder(&format!("{server}?{query}"))));
+        let url = format!("redis://h?{query}");
+        let opened = [
+            distlock::store::RedisStore::open(&url).err(),
+            distlock::store::ClusterStore::open([&*url]).err(),
+        ];
+        for message in connected.into_iter().chain(opened.map(|error| error.expect(query).to_string())) {
+            assert!(message.contains("database number before the `?`"), "{query}: {message}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_slash_is_accepted_in_the_path_and_in_values_that_may_have_one() {
+    let server = RedisServer::start();
+    let url = format!("{}2?family=0&namespace=shop/eu&owner=pods/7", server.url());
+    let _guard = long_timeouts::connect(url).await.unwrap().lock("k").acquire().await.unwrap();
+    server.command::<()>(&["SWAPDB", "0", "2"]).await;
+    assert!(server.has("shop/eu:k").await);
+    distlock::store::RedisStore::open("redis://h?ssl_ca_certs=/etc/ca.pem").unwrap();
+}
+
+#[test]
 fn pem_data_in_place_of_a_path_is_not_printed() {
     for parameter in ["cacert", "cert", "key"] {
         for data in

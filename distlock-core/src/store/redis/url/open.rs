@@ -78,7 +78,7 @@ fn parse(url: &str, kind: Kind) -> Result<(Endpoint, Overrides), LockError> {
     let name = url.split(':').next().unwrap_or_default().to_ascii_lowercase();
     let scheme = Scheme { kind, ..Scheme::of(&name) };
     let query = url.split_once('?').map_or("", |(_, query)| query);
-    let query = applicable_parameters(query, scheme, name.ends_with("unix"));
+    let query = applicable_parameters(query, scheme, name.ends_with("unix")).map_err(LockError::config)?;
 
     let mut overrides = Overrides::default();
     let parameters = Parameters::parse(&query, scheme, &name, &mut overrides).map_err(LockError::config)?;
@@ -92,14 +92,14 @@ fn parse(url: &str, kind: Kind) -> Result<(Endpoint, Overrides), LockError> {
 
 /// Returns the part of a query string that distlock has to apply, and warns about each parameter that nobody
 /// applies.
-fn applicable_parameters(query: &str, scheme: Scheme, is_socket: bool) -> String {
+fn applicable_parameters(query: &str, scheme: Scheme, is_socket: bool) -> Result<String, String> {
     let mut applicable = Vec::new();
     for (name, value) in query::pairs(query) {
         match name {
             // redis-rs has already read these.
             "protocol" => {}
             "db" | "user" | "pass" if is_socket => {}
-            _ if is_ignored(name, value, scheme) => {}
+            _ if is_ignored(name, value, scheme)? => {}
             _ if !applies(name, scheme) => {
                 let may_show = may_show_names(query) && query::is_plain_name(name);
                 let advice = "it is unknown, or belongs to another kind of deployment; remove it";
@@ -110,5 +110,5 @@ fn applicable_parameters(query: &str, scheme: Scheme, is_socket: bool) -> String
             _ => applicable.push(format!("{name}={value}")),
         }
     }
-    applicable.join("&")
+    Ok(applicable.join("&"))
 }
