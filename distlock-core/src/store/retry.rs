@@ -1,5 +1,5 @@
-//! Resends a command after a broken connection. An idle connection is often found to be broken only when it
-//! is next used.
+//! Resends a command if its connection is broken, or leads to a former primary. An idle connection often shows
+//! that only when it is next used.
 //!
 //! Also repeats a check of the server while a DNS lookup is slow.
 
@@ -74,9 +74,7 @@ impl<T> Resending<T> {
             let polled = self.pending.as_mut().poll(cx);
             self.is_poisoned = false;
             return match polled {
-                Poll::Ready(Err(error))
-                    if error.kind() == StoreErrorKind::Disconnected && self.resends < MAX_RESENDS =>
-                {
+                Poll::Ready(Err(error)) if self.should_resend(&error) => {
                     self.resends += 1;
                     self.resent |= error.outcome_unknown();
                     // If `send` panics, `pending` is still the completed future, which must not be polled
@@ -88,6 +86,14 @@ impl<T> Resending<T> {
                 Poll::Ready(Err(error)) if self.resent => Poll::Ready(Err(error.after_unknown_outcome())),
                 polled => polled,
             };
+        }
+    }
+
+    fn should_resend(&self, error: &StoreError) -> bool {
+        match error.kind() {
+            StoreErrorKind::Disconnected => self.resends < MAX_RESENDS,
+            // The connection of a resent command is new, even if a concurrent command has opened it.
+            _ => error.has_stale_connection() && self.resends == 0,
         }
     }
 }

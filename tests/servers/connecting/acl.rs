@@ -28,6 +28,11 @@ async fn allow(server: &RedisServer, rules: &[String]) {
     server.command::<()>(&rules.iter().map(String::as_str).collect::<Vec<_>>()).await;
 }
 
+/// Creates the manual's user for one server, who may not run `INFO`.
+pub(super) async fn add_user_of_the_manual(server: &RedisServer) {
+    allow(server, &rules(ONE_SERVER)).await;
+}
+
 fn url(server: &RedisServer) -> String {
     format!("redis://locks:secret@127.0.0.1:{}/", server.port())
 }

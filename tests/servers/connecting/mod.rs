@@ -22,6 +22,7 @@ mod clusters;
 mod connection_strings;
 mod credentials;
 mod custom_stores;
+mod demotion;
 mod diagnosis;
 mod forms;
 mod known_proxies;

@@ -5,7 +5,7 @@ use std::{
     pin::pin,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicU16, Ordering},
+        atomic::{AtomicU16, AtomicUsize, Ordering},
     },
 };
 
@@ -41,6 +41,7 @@ pub struct Proxy {
     /// Notified by `strand`.
     stranded: Arc<Notify>,
     connections: Arc<Mutex<JoinSet<()>>>,
+    accepted: Arc<AtomicUsize>,
     _accepting: JoinSet<()>,
 }
 
@@ -63,8 +64,11 @@ impl Proxy {
         let stranded = Arc::new(Notify::new());
         let (to, strand) = (Arc::clone(&server), Arc::clone(&stranded));
         let all = Arc::clone(&connections);
+        let accepted: Arc<AtomicUsize> = Arc::default();
+        let count = Arc::clone(&accepted);
         accepting.spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
+                count.fetch_add(1, Ordering::Relaxed);
                 let port = to.load(Ordering::Relaxed);
                 let Ok(server) = TcpStream::connect(("127.0.0.1", port)).await else { continue };
                 let _ = (client.set_nodelay(true), server.set_nodelay(true));
@@ -92,6 +96,7 @@ impl Proxy {
             server,
             stranded,
             connections,
+            accepted,
             _accepting: accepting,
         }
     }
@@ -104,6 +109,11 @@ impl Proxy {
     /// Returns `redis://127.0.0.1:port/`.
     pub fn url(&self) -> String {
         format!("redis://{}/", self.address)
+    }
+
+    /// Returns how many connections clients have opened so far.
+    pub fn accepted(&self) -> usize {
+        self.accepted.load(Ordering::Relaxed)
     }
 
     /// Lets the client's requests flow, or holds them back.

@@ -97,17 +97,33 @@ impl Inner {
         let (store, key) = (Arc::clone(self), key.clone());
         pinned(|| async move {
             let started = store.outage.epoch();
-            let connection = store.connection().await;
-            let connection = connection
-                .inspect_err(|error| store.outage.no_connection(started, store.preflight.address(), error))?;
-            let result =
-                operation(KeyOp { store, connection: Arc::clone(&connection), key, mode, started }).await;
-            // A reply of the wrong type may be the reply to another command.
-            if result.as_ref().is_err_and(|error| error.kind() == StoreErrorKind::Nonsense) {
-                connection.distrust();
+            let open = store.connections.already_open(&store.preflight);
+            // If a new connection reaches a replica, another one would too.
+            let may_be_stale = open.is_some() && store.reconnects_to_primary();
+            let connection = match open {
+                Some(open) => open,
+                None => store.connection().await.inspect_err(|error| {
+                    store.outage.no_connection(started, store.preflight.address(), error);
+                })?,
+            };
+            match operation(KeyOp { store, connection: Arc::clone(&connection), key, mode, started }).await {
+                // A reply of the wrong type may be the reply to another command.
+                Err(error) if error.kind() == StoreErrorKind::Nonsense => {
+                    connection.distrust();
+                    Err(error)
+                }
+                Err(error) if error.kind() == StoreErrorKind::ReadOnly && may_be_stale => {
+                    Err(error.with_stale_connection())
+                }
+                result => result,
             }
-            result
         })
+    }
+
+    /// Returns whether a new connection is how this store follows a failover. A supplied connection cannot be
+    /// replaced, a cluster finds the new primary in its slot map, and a Redlock node has no failover.
+    fn reconnects_to_primary(&self) -> bool {
+        matches!(self.connections, Connections::Managed(_)) && self.settings.role == Role::Single
     }
 
     /// Returns the current runtime's connection, connecting if necessary.

@@ -40,6 +40,8 @@ pub struct StoreError {
     has_no_intact_record: bool,
     /// Whether a slow DNS lookup is among the causes.
     has_slow_lookup: bool,
+    /// Whether the connection led to a former primary, so that a new connection may reach the current one.
+    has_stale_connection: bool,
 }
 
 impl fmt::Display for StoreError {
@@ -228,6 +230,7 @@ impl StoreError {
             denial: None,
             has_no_intact_record: false,
             has_slow_lookup: false,
+            has_stale_connection: false,
         }
     }
 
@@ -285,6 +288,17 @@ impl StoreError {
             self.outcome_unknown = false;
         }
         self
+    }
+
+    /// Marks a `ReadOnly` error from a connection that may be older than a failover.
+    #[cfg(feature = "redis")]
+    pub(crate) fn with_stale_connection(mut self) -> Self {
+        self.has_stale_connection = true;
+        self
+    }
+
+    pub(crate) fn has_stale_connection(&self) -> bool {
+        self.has_stale_connection
     }
 
     /// Records what the server denied.
