@@ -36,7 +36,8 @@ async fn connect_as_v1(url: &str) -> (LockManager, Arc<Mutex<Vault>>) {
     (builder.connect().await.unwrap(), vault)
 }
 
-/// Revokes the first role before an acquire, and the second before a renewal. The third can still read afterwards.
+/// Revokes the first role before an acquire, and the second before a renewal. The third can still read afterwards,
+/// and the fourth can still write.
 async fn assert_survives_rotations(server: &PostgresServer, url: &str) {
     let (locks, vault) = connect_as_v1(url).await;
     let held = locks.lock("held").acquire().await.unwrap();
@@ -59,8 +60,24 @@ async fn assert_survives_rotations(server: &PostgresServer, url: &str) {
     };
     server.execute(&format!("CREATE ROLE v4 LOGIN IN ROLE app; {reads}; REVOKE app FROM v3")).await;
     held.renew().await.unwrap();
+
+    vault.lock().unwrap().role = "v5";
+    let writes = if server.value("SELECT to_regrole('pg_write_all_data') IS NOT NULL").await {
+        "GRANT pg_write_all_data TO v4"
+    } else {
+        "GRANT USAGE ON SCHEMA distlock TO v4; GRANT INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA distlock TO v4"
+    };
+    server.execute(&format!("CREATE ROLE v5 LOGIN IN ROLE app; {writes}; REVOKE app FROM v4")).await;
+    held.renew().await.unwrap();
+
+    // The fifth keeps its access to the tables, but only `app` may execute the routines.
+    vault.lock().unwrap().role = "v6";
+    let tables = "GRANT USAGE ON SCHEMA distlock TO v5; GRANT ALL ON ALL TABLES IN SCHEMA distlock TO v5;
+        REVOKE EXECUTE ON ALL ROUTINES IN SCHEMA distlock FROM PUBLIC";
+    server.execute(&format!("CREATE ROLE v6 LOGIN IN ROLE app; {tables}; REVOKE app FROM v5")).await;
+    held.renew().await.unwrap();
     held.release().await.unwrap();
-    assert_eq!(vault.lock().unwrap().logins, 4);
+    assert_eq!(vault.lock().unwrap().logins, 6);
 }
 
 #[tokio::test]
@@ -72,7 +89,8 @@ async fn a_dropped_or_revoked_role_costs_no_call_and_no_lease() {
 /// The usual pool logs in as one fixed role. This one has server connections for each client's role.
 fn pooler_for_roles(server: &PostgresServer) -> (PgBouncer, String) {
     let users = server.socket_directory().join("users.txt");
-    std::fs::write(&users, "\"v1\" \"\"\n\"v2\" \"\"\n\"v3\" \"\"\n\"v4\" \"\"\n").unwrap();
+    std::fs::write(&users, [1, 2, 3, 4, 5, 6].map(|number| format!("\"v{number}\" \"\"\n")).concat())
+        .unwrap();
     let settings = format!(
         "auth_type = trust\nauth_file = {}\n[databases]\nroles = host=127.0.0.1 port={} dbname=postgres",
         users.display(),
