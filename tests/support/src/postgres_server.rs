@@ -168,6 +168,8 @@ impl PostgresServer {
     /// Kills all processes of the server with SIGKILL. Commits that have not been written to the WAL are lost.
     pub fn kill(&mut self) {
         let Some(mut process) = self.process.take() else { return };
+        signal_tree(process.id(), "STOP");
+        self.remove_shared_memory();
         let killed = signal_tree(process.id(), "KILL");
         process.wait().expect("the server exits");
         // A new server refuses to start while a process of the old one is attached to its shared memory.
@@ -177,6 +179,17 @@ impl PostgresServer {
         };
         while killed.iter().any(is_running) {
             thread::sleep(Duration::from_millis(5));
+        }
+    }
+
+    /// Has the kernel remove the server's System V segment once its processes have exited. A killed server's segment
+    /// would stay until a reboot, and macOS has 32 for the whole machine.
+    ///
+    /// The server must be suspended, so that the segment is still its own. Another server can recycle that of a dead one.
+    fn remove_shared_memory(&self) {
+        let state = fs::read_to_string(self.data().join("postmaster.pid")).unwrap_or_default();
+        if let Some(segment) = state.lines().nth(6).and_then(|line| line.split_whitespace().nth(1)) {
+            run(Command::new("ipcrm").args(["-m", segment]));
         }
     }
 

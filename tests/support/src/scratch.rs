@@ -18,10 +18,18 @@ use crate::temp_dir::create_directory;
 pub const NOBODY: u32 = 65_534;
 
 /// Waits until its input is closed. Then stops the server if it is still running, and removes the directory.
+///
+/// PostgreSQL removes its shared memory unless it is killed. The seventh line of its PID file names that segment.
 const CLEAN_UP: &str = r#"
+    is_running() { pid=$(head -n 1 "$1/$2") && ps -o args= -p "$pid" | grep -qF "$1"; }
     cat
-    if pid=$(head -n 1 "$1/$2") && ps -o args= -p "$pid" | grep -qF "$1"; then
-        pkill -CONT -P "$pid"; kill -CONT "$pid"; kill -QUIT "$pid"; sleep 1; kill -KILL "$pid"
+    if is_running "$@"; then
+        pkill -CONT -P "$pid"; kill -CONT "$pid"; kill -QUIT "$pid"; sleep 1
+    fi
+    if is_running "$@" && kill -STOP "$pid"; then
+        segment=$(awk 'NR == 7 { print $2 }' "$1/$2")
+        [ -z "$segment" ] || ipcrm -m "$segment"
+        kill -KILL "$pid"
     fi
     rm -rf "$1"
 "#;
