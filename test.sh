@@ -3,6 +3,13 @@
 set -euo pipefail
 cd "$(dirname "$0")"
 
+# The tests' HTTP clients would otherwise reach their own servers through the user's `http_proxy`. reqwest prefers the
+# uppercase variable. curl and Cargo prefer the lowercase one, and only accept `*` on its own.
+no_proxy=${no_proxy:-${NO_PROXY-}}
+NO_PROXY=127.0.0.1,localhost${no_proxy:+,$no_proxy}
+[ "$no_proxy" = '*' ] || no_proxy=$NO_PROXY
+export NO_PROXY no_proxy
+
 usage() {
     cat <<'USAGE'
 Runs the tests on real servers, and installs what they need where it is missing. In a terminal, it asks first.

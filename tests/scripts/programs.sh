@@ -78,7 +78,8 @@ install_servers() {
     if [ -z "${DISTLOCK_TEST_POSTGRES-}" ]; then
         # Homebrew does not link PostgreSQL into PATH.
         ! command -v brew >/dev/null || PATH=$PATH:$(brew --prefix)/opt/postgresql@17/bin
-        install initdb "PostgreSQL 13 or later" postgresql postgresql-server postgresql@17
+        # Homebrew's `libpq` has `initdb`, but no server.
+        install postgres "PostgreSQL 13 or later" postgresql postgresql-server postgresql@17
     fi
     install pgbouncer PgBouncer pgbouncer pgbouncer pgbouncer
     # The tests find a server's processes with `pgrep` and `ps`.
@@ -103,9 +104,9 @@ has_redis() {
 # has_postgres MAJOR
 # The same for PostgreSQL. The tests prefer Debian's newest version to the one in PATH.
 has_postgres() {
-    local programs=${DISTLOCK_TEST_POSTGRES-} initdb
-    initdb=$(compgen -G "${programs:-/usr/lib/postgresql/[1-9][0-9]/bin}/initdb" | sort | tail -n 1) || initdb=initdb
-    [[ $("$initdb" --version) =~ [0-9]+ ]] && ((BASH_REMATCH[0] >= $1))
+    local programs=${DISTLOCK_TEST_POSTGRES-} postgres
+    postgres=$(compgen -G "${programs:-/usr/lib/postgresql/[1-9][0-9]/bin}/postgres" | sort | tail -n 1) || postgres=postgres
+    [[ $("$postgres" --version) =~ [0-9]+ ]] && ((BASH_REMATCH[0] >= $1))
 }
 
 # Prints the directory for a version of a server or a tool.

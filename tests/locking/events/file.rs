@@ -28,7 +28,8 @@ fn connect_logs_the_real_directory_and_warns_if_everyone_can_write_to_it() {
             (scope[0].level, scope[0].field("directory")),
             (Level::INFO, directory.locks().to_str().unwrap())
         );
-        assert_eq!(scope[0].fields.contains_key("file_system"), cfg!(target_os = "linux"));
+        let is_reported = cfg!(any(target_os = "linux", target_os = "macos"));
+        assert_eq!(scope[0].fields.contains_key("file_system"), is_reported);
         // In a container, there is also a warning about the file system.
         let mut found = recorder.events("unsafe lock directory");
         found.retain(|event| {

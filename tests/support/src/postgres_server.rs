@@ -277,7 +277,8 @@ impl Drop for PostgresServer {
     }
 }
 
-/// Returns the directory of the server's programs. Debian keeps them out of `PATH`.
+/// Returns the directory of the server's programs. Debian keeps them out of `PATH`, and Homebrew's `libpq` has an
+/// `initdb` without a server.
 fn programs() -> &'static Path {
     static FOUND: OnceLock<PathBuf> = OnceLock::new();
     FOUND.get_or_init(|| {
@@ -287,7 +288,11 @@ fn programs() -> &'static Path {
         let mut candidates = debian.chain(env::split_paths(&path));
         env::var_os(PROGRAMS)
             .map(PathBuf::from)
-            .or_else(|| candidates.find(|directory| directory.join("initdb").exists()))
+            .or_else(|| {
+                candidates.find(|directory| {
+                    ["postgres", "initdb"].iter().all(|name| directory.join(name).is_file())
+                })
+            })
             .unwrap_or_else(|| panic!("PostgreSQL is not installed; run ./test.sh, or set {PROGRAMS}"))
     })
 }

@@ -198,6 +198,8 @@ impl RedisServer {
             .args(["--port", &self.port.to_string(), "--dir"])
             .arg(&self.directory)
             .args(&self.settings)
+            // Redis exits if the shell names a locale that is not installed.
+            .env("LC_ALL", "C")
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())

@@ -108,7 +108,8 @@ pub fn user_id() -> u32 {
 /// Prepares a command that runs as `nobody` if the tests run as root.
 pub fn unprivileged(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
-    command.current_dir("/");
+    // Without a locale, Homebrew's PostgreSQL exits with "postmaster became multithreaded during startup".
+    command.current_dir("/").env("LC_ALL", "C");
     if user_id() == 0 {
         command.uid(NOBODY).gid(NOBODY);
     }
