@@ -147,7 +147,7 @@ async fn backlog() -> Outcome<f64> {
     for result in try_join_all(calls).await? {
         result?;
     }
-    Ok(server.calls(&["eval", "evalsha"]).await as f64 / f64::from(CALLS))
+    Ok(server.scripts().await as f64 / f64::from(CALLS))
 }
 
 /// A Redis server under callgrind.

@@ -94,7 +94,7 @@ async fn an_error_a_panic_and_a_drop_leave_nothing_of_any_kind_of_lock() {
 async fn a_future_that_is_never_polled_acquires_nothing() {
     let server = RedisServer::start();
     let locks = manager(server.url()).await;
-    let sent = async || server.calls(&["set", "evalsha", "eval"]).await;
+    let sent = async || server.calls(&["set"]).await + server.scripts().await;
     let before = sent().await;
     drop(body(&locks, 1, Ending::Pending));
     drop(locks.lock("k").acquire());

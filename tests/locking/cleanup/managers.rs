@@ -69,10 +69,10 @@ async fn a_shutdown_does_not_wait_for_the_ttl_of_a_lock_whose_connection_was_clo
             // The client reads the end of its connection.
             sleep(Duration::from_millis(50)).await;
         }
-        let before = server.calls(&["eval", "evalsha"]).await;
+        let before = server.scripts().await;
         locks.lock("k").run(async {}).await.unwrap();
         sleep(Duration::from_millis(50)).await;
-        let released = server.calls(&["eval", "evalsha"]).await - before;
+        let released = server.scripts().await - before;
         assert!(!notices || released == 1, "{released} releases of a command that was sent once");
         timeout(SOON, locks.shutdown()).await.expect("a shutdown that waits for no ttl");
         assert_eq!(server.keys().await, [""; 0]);

@@ -47,8 +47,11 @@ async fn a_call_costs_redis_at_most_four_scripts() {
     for managers in [1, 3] {
         let server = RedisServer::start();
         run_backlog(&join_all((0..managers).map(|_| connect(server.url()))).await).await;
-        let scripts = server.calls(&["eval", "evalsha"]).await;
-        assert!(scripts <= 4 * CALLS as u64, "{scripts} scripts with {managers} managers");
+        let scripts = server.scripts().await;
+        assert!(
+            (CALLS as u64..=4 * CALLS as u64).contains(&scripts),
+            "{scripts} scripts with {managers} managers"
+        );
     }
 }
 

@@ -22,14 +22,14 @@ async fn a_reader_runs_few_commands_while_nobody_waits() {
     let before = commands(&server).await;
     reader(&locks).wait(TIMEOUT).run(async {}).await.unwrap();
     let alone = commands(&server).await - before;
-    assert!(alone <= 13, "{alone} commands for the only reader");
+    assert!((2..=13).contains(&alone), "{alone} commands for the only reader");
 
     let oldest = read(&locks).await;
     let before = commands(&server).await;
     let _newest = read(&locks).await;
     oldest.release().await.unwrap();
     let overlapping = commands(&server).await - before;
-    assert!(overlapping <= 13, "{overlapping} commands if the oldest reader leaves first");
+    assert!((2..=13).contains(&overlapping), "{overlapping} commands if the oldest reader leaves first");
 }
 
 /// Starts many readers at once, and returns how many of them sent the script's source.

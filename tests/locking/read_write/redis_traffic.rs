@@ -70,11 +70,10 @@ async fn three_hundred_waiting_readers_start_within_five_round_trips() {
     // The first wait also subscribes and loads the script.
     reader(&locks).wait(TIMEOUT).run(async {}).await.unwrap();
     let writing = write(&rival).await;
-    let scripts = async || server.calls(&["evalsha", "eval"]).await;
-    let before = scripts().await;
+    let before = server.scripts().await;
     let waiting: Vec<_> = (0..300).map(|_| wait_for(reader(&locks))).collect();
     // Each reader is refused once.
-    eventually(TIMEOUT, async || scripts().await >= before + 300).await;
+    eventually(TIMEOUT, async || server.scripts().await >= before + 300).await;
     await_waiters(&rival, 1).await;
     // This reply follows the refusals.
     assert_eq!(reader_count(&locks).await, 0);

@@ -251,7 +251,9 @@ async fn a_holder_without_a_token_hands_over_to_a_waiter_that_wants_one() {
     let scripts = Arc::new(AtomicU32::new(0));
     let counted = Arc::clone(&scripts);
     let proxy = RewritingProxy::to(server.port(), move |words| {
-        counted.fetch_add(words[0].starts_with(b"EVAL").into(), Ordering::Relaxed);
+        // `DELEX` and `DELIFEQ` replace a script on newer servers.
+        let is_script = words[0].starts_with(b"EVAL") || words[0].starts_with(b"DEL");
+        counted.fetch_add(is_script.into(), Ordering::Relaxed);
         words
     })
     .await;

@@ -6,9 +6,7 @@ use distlock::{LockError, LockGuard, LockManager, LockRequest};
 use test_support::{DelayingProxy, Delays, RedisServer, in_time};
 use tokio::{task::JoinSet, time::sleep};
 
-use super::{
-    SECOND, SOON, TIMEOUT, bounds::rivals, gets, manager, own_questions, queue_has, scripts, wait_for,
-};
+use super::{SECOND, SOON, TIMEOUT, bounds::rivals, gets, manager, own_questions, queue_has, wait_for};
 
 type Crowd = JoinSet<Result<LockGuard, LockError>>;
 
@@ -37,11 +35,11 @@ async fn a_distant_crowd_does_not_take_the_lock_in_turn_to_read_the_record() {
     let worker = once(&managers[0]).acquire().await.unwrap();
     let crowd = crowd(&managers, 170, SECOND * 60);
     queue_has(&server, 3).await;
-    let (before, since) = (scripts(&server).await, std::time::Instant::now());
+    let (before, since) = (server.scripts().await, std::time::Instant::now());
     worker.release().await.unwrap();
     all_find_it_completed(crowd, TIMEOUT).await;
-    let sent = scripts(&server).await - before;
-    assert!(sent <= 27 + 3 * own_questions(since), "{sent} scripts");
+    let sent = server.scripts().await - before;
+    assert!((1..=27 + 3 * own_questions(since)).contains(&sent), "{sent} scripts");
 }
 
 /// The call without `once` is first in line, in the runtime of one crowd and ahead of the other crowd on the server.

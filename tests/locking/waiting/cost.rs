@@ -12,7 +12,7 @@ use distlock::LockError;
 use test_support::{RedisServer, eventually, in_time};
 use tokio::{task::JoinSet, time::sleep};
 
-use super::{SECOND, SOON, TIMEOUT, manager, own_questions, queue_has, scripts};
+use super::{SECOND, SOON, TIMEOUT, manager, own_questions, queue_has};
 
 #[tokio::test]
 async fn a_free_key_costs_no_command_of_hand_overs() {
@@ -54,7 +54,9 @@ async fn contend(fair: bool) -> u64 {
     let messages = server.calls(&["publish"]).await;
     assert!(messages <= TASKS * EACH / 10, "{messages} messages");
     eventually(SOON, || async { server.keys().await.is_empty() }).await;
-    scripts(&server).await.saturating_sub(own_questions(since))
+    let scripts = server.scripts().await;
+    assert!(scripts > 0, "not even the last release was counted");
+    scripts.saturating_sub(own_questions(since))
 }
 
 #[tokio::test]
@@ -73,8 +75,8 @@ async fn bodies_without_an_await_pass_the_key_on_by_one_command() {
     queue_has(&server, 1).await;
     held.release().await.unwrap();
     assert!(in_time(TIMEOUT, tasks.join_all()).await.iter().all(Result::is_ok));
-    let scripts = scripts(&server).await;
-    assert!(scripts < 75, "{scripts} scripts");
+    let scripts = server.scripts().await;
+    assert!((50..75).contains(&scripts), "{scripts} scripts");
 }
 
 #[tokio::test]
@@ -105,9 +107,9 @@ async fn a_contended_acquisition_between_processes_takes_about_two_commands() {
     }
     in_time(SECOND * 60, tasks.join_all()).await;
     // One script for each question, and one for each release, which hands the key over.
-    let (scripts, turns) = (scripts(&server).await, 16 * EACH);
+    let (scripts, turns) = (server.scripts().await, 16 * EACH);
     assert!(
-        scripts <= turns * 2 * 115 / 100 + 4 * own_questions(since),
+        (turns..=turns * 2 * 115 / 100 + 4 * own_questions(since)).contains(&scripts),
         "{scripts} scripts for {turns} turns"
     );
     assert!(server.keys().await.is_empty());
@@ -118,7 +120,7 @@ async fn a_thousand_waiters_that_give_up_one_by_one_ask_as_often_as_one() {
     let server = RedisServer::start();
     let (holder, waiting) = (manager(server.url()).await, manager(server.url()).await);
     let held = holder.lock("k").acquire().await.unwrap();
-    let (before, since) = (scripts(&server).await, Instant::now());
+    let (before, since) = (server.scripts().await, Instant::now());
     let mut crowd = JoinSet::new();
     for number in 0..1000 {
         let wait = Duration::from_millis(500) + Duration::from_millis(number);
@@ -127,8 +129,8 @@ async fn a_thousand_waiters_that_give_up_one_by_one_ask_as_often_as_one() {
     let busy = crowd.join_all().await;
     assert!(busy.iter().all(|result| matches!(result, Err(LockError::Busy { .. }))));
     // The last one leaves the queue with one command more.
-    let (attempts, own) = (scripts(&server).await - before, own_questions(since));
-    assert!(attempts <= own + 2, "{attempts} questions in {:?}", since.elapsed());
+    let (attempts, own) = (server.scripts().await - before, own_questions(since));
+    assert!((1..=own + 2).contains(&attempts), "{attempts} questions in {:?}", since.elapsed());
     queue_has(&server, 0).await;
     held.release().await.unwrap();
     assert!(server.keys().await.is_empty());

@@ -15,8 +15,7 @@ use test_support::{RedisServer, eventually, in_time};
 use tokio::{task::JoinSet, time::sleep};
 
 use super::{
-    SECOND, SOON, TIMEOUT, gets, manager, own_questions, queue_has, queue_length, scripts, wait_for,
-    wait_in_queue,
+    SECOND, SOON, TIMEOUT, gets, manager, own_questions, queue_has, queue_length, wait_for, wait_in_queue,
 };
 use crate::long_timeouts;
 
@@ -146,9 +145,9 @@ async fn a_waiter_polls_beside_another_library_and_beside_no_holder_of_ours() {
     for value in [format!("{ours} host:1"), format!("{ours} pod-7")] {
         server.command::<()>(&["SET", "lock:k", &value, "PX", "600000"]).await;
         let waiter = wait_in_queue(&server, &locks, 1).await;
-        let (since, before) = (std::time::Instant::now(), scripts(&server).await);
+        let (since, before) = (std::time::Instant::now(), server.scripts().await);
         sleep(SECOND).await;
-        let asked = scripts(&server).await - before;
+        let asked = server.scripts().await - before;
         assert!(asked <= own_questions(since), "{asked} questions beside {value}");
         server.command::<u8>(&["DEL", "lock:k"]).await;
         gets(waiter).await.release().await.unwrap();
@@ -156,8 +155,8 @@ async fn a_waiter_polls_beside_another_library_and_beside_no_holder_of_ours() {
     let older = format!("{} host:1", ours.replace("-8", "-4"));
     for value in ["theirs", &older, &ours.replace('-', ""), &ours.to_uppercase(), &format!("x{ours}")] {
         server.command::<()>(&["SET", "lock:k", value, "PX", "600000"]).await;
-        let (before, waiter) = (scripts(&server).await, wait_for(locks.lock("k")));
-        eventually(SOON, || async { scripts(&server).await >= before + 8 }).await;
+        let (before, waiter) = (server.scripts().await, wait_for(locks.lock("k")));
+        eventually(SOON, || async { server.scripts().await >= before + 8 }).await;
         assert_eq!(queue_length(&server).await, 0, "{value}");
         server.command::<u8>(&["DEL", "lock:k"]).await;
         gets(waiter).await.release().await.unwrap();

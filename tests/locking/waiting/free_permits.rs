@@ -7,7 +7,7 @@ use futures_util::future::{join, join_all};
 use test_support::{DelayingProxy, Delays, Proxy, RedisServer, eventually, in_time};
 use tokio::{task::JoinSet, time::sleep};
 
-use super::{SECOND, SOON, TIMEOUT, manager, own_questions, queue_has, queue_length, scripts, wait_for};
+use super::{SECOND, SOON, TIMEOUT, manager, own_questions, queue_has, queue_length, wait_for};
 
 /// A TTL so long that no renewal adds to the count of scripts.
 const NO_RENEWALS: Duration = Duration::from_secs(600);
@@ -70,14 +70,14 @@ async fn ten_thousand_waiters_for_a_full_semaphore_poll_as_often_as_one() {
     let server = RedisServer::start();
     let (holder, waiting) = (manager(server.url()).await, manager(server.url()).await);
     let mut held = take(&holder, 63, 64).await;
-    let (before, since) = (scripts(&server).await, Instant::now());
+    let (before, since) = (server.scripts().await, Instant::now());
     let _waiters: Vec<_> = (0..10_000).map(|_| wait_for(semaphore(&waiting, 64))).collect();
     eventually(TIMEOUT, async || queue_length(&server).await == 1).await;
     held.remove(0).release().await.unwrap();
     sleep(SECOND * 2).await;
     // The grant of the free permit, the release, a request after each of the two, and one subscription check.
-    let sent = scripts(&server).await - before;
-    assert!(sent <= 5 + own_questions(since), "{sent} scripts");
+    let sent = server.scripts().await - before;
+    assert!((2..=5 + own_questions(since)).contains(&sent), "{sent} scripts");
 }
 
 #[tokio::test]

@@ -55,7 +55,7 @@ async fn a_call_reads_few_permits_unless_the_semaphore_is_nearly_full() {
         }
         // A busy key is read in full once in a while.
         let per_cycle = (permit_commands(&server).await - before) / 100;
-        assert!(per_cycle <= most_commands, "{holders} of {permits}: {per_cycle} commands");
+        assert!((2..=most_commands).contains(&per_cycle), "{holders} of {permits}: {per_cycle} commands");
     }
 }
 

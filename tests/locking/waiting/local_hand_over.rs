@@ -20,7 +20,7 @@ use tokio::{
     time::sleep,
 };
 
-use super::{SOON, gets, manager, own_questions, queue_has, queue_length, scripts, wait_for, wait_in_queue};
+use super::{SOON, gets, manager, own_questions, queue_has, queue_length, wait_for, wait_in_queue};
 use crate::long_timeouts;
 
 #[tokio::test]
@@ -52,13 +52,13 @@ async fn a_release_dropped_midway_hands_the_key_to_the_next_waiter() {
     let held = gets(first).await;
     // The second waiter becomes the contender, and has not asked yet.
     tokio::task::yield_now().await;
-    let (before, since) = (scripts(&server).await, Instant::now());
+    let (before, since) = (server.scripts().await, Instant::now());
     {
         let mut release = Box::pin(held.release());
         let _ = release.as_mut().poll(&mut Context::from_waker(Waker::noop()));
     }
     let held = gets(second).await;
-    assert!(scripts(&server).await <= before + 1 + own_questions(since), "the waiter has to ask");
+    assert!(server.scripts().await <= before + 1 + own_questions(since), "the waiter has to ask");
     held.release().await.unwrap();
     assert!(server.keys().await.is_empty());
 }

@@ -63,11 +63,6 @@ async fn queue_has(server: &RedisServer, length: usize) {
     eventually(SOON, || async { queue_length(server).await == length }).await;
 }
 
-/// Returns how often the server has run scripts.
-async fn scripts(server: &RedisServer) -> u64 {
-    server.calls(&["evalsha", "eval"]).await
-}
-
 /// Returns how often a waiter may have asked by itself since then. Its pauses last 1.2 s, less up to 15 %.
 fn own_questions(since: Instant) -> u64 {
     since.elapsed().as_secs() + 1

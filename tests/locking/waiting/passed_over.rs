@@ -5,16 +5,16 @@ use std::time::Duration;
 use test_support::{RedisServer, RewritingProxy, Words, eventually, in_time};
 use tokio::{task::JoinSet, time::sleep};
 
-use super::{SOON, manager, queue_has, queue_length, scripts};
+use super::{SOON, manager, queue_has, queue_length};
 
 /// Starts three waiters of three processes, each of which takes the key once. Waits until each has asked.
 async fn three_waiters(server: &RedisServer, url: String) -> JoinSet<()> {
     let mut waiters = JoinSet::new();
     for _ in 0..3 {
         let locks = manager(url.clone()).await;
-        let before = scripts(server).await;
+        let before = server.scripts().await;
         waiters.spawn(async move { locks.lock("k").wait_forever().run(async {}).await.unwrap() });
-        eventually(SOON, || async { scripts(server).await > before }).await;
+        eventually(SOON, || async { server.scripts().await > before }).await;
     }
     waiters
 }

@@ -15,7 +15,7 @@ use distlock::{
 use test_support::{RedisServer, eventually, in_time};
 use tokio::{runtime::Builder, task::JoinSet, time::sleep};
 
-use super::{SECOND, SOON, gets, manager, own_questions, queue_has, scripts, wait_for};
+use super::{SECOND, SOON, gets, manager, own_questions, queue_has, wait_for};
 use crate::long_timeouts;
 
 /// Long enough that no lease is renewed during a test.
@@ -86,12 +86,12 @@ async fn bodies_without_an_await_pass_the_lease_on_without_a_command() {
     let tasks: JoinSet<_> =
         (0..50).map(|_| request(&locks).fair(false).wait_forever().run(async {})).collect();
     queue_has(&server, 1).await;
-    let (before, since) = (scripts(&server).await, Instant::now());
+    let (before, since) = (server.scripts().await, Instant::now());
     held.release().await.unwrap();
     assert!(in_time(SOON, tasks.join_all()).await.iter().all(Result::is_ok));
     // The rival's release, and one for every 17 holders. Fair waiters need one each.
-    let scripts = scripts(&server).await - before;
-    assert!(scripts <= 10 + own_questions(since), "{scripts} scripts");
+    let scripts = server.scripts().await - before;
+    assert!((2..=10 + own_questions(since)).contains(&scripts), "{scripts} scripts");
 }
 
 #[tokio::test]
@@ -99,13 +99,13 @@ async fn the_last_waiter_of_a_chain_sends_nothing_but_the_release_of_the_lease()
     let server = RedisServer::start();
     let locks = manager(server.url()).await;
     let (held, [mut last]) = holder_and_waiters(&locks, request(&locks)).await;
-    let before = scripts(&server).await;
+    let before = server.scripts().await;
     step(&mut last).await;
     held.release().await.unwrap();
     last.await.unwrap().release().await.unwrap();
     // This waits for the cleanup of the owner that the waiter had registered.
     locks.shutdown().await;
-    assert_eq!(scripts(&server).await - before, 1);
+    assert_eq!(server.scripts().await - before, 1);
     assert!(server.keys().await.is_empty());
 }
 
@@ -207,11 +207,9 @@ fn a_release_that_moves_to_another_runtime_during_the_yield_does_not_pass_the_le
     first.block_on(async { in_time(SOON, next).await.unwrap().release().await.unwrap() });
 }
 
-/// Runs 100 unfair calls on a free key, and returns how many scripts that took. Each release is a script, or the
-/// compare-and-delete command that replaces it on newer servers.
+/// Runs 100 unfair calls on a free key, and returns how many scripts that took.
 async fn scripts_of_a_crowd(server: &RedisServer, locks: &LockManager, body_awaits: bool) -> u64 {
-    let count = async || scripts(server).await + server.calls(&["delex", "delifeq"]).await;
-    let before = count().await;
+    let before = server.scripts().await;
     let body = move || async move {
         if body_awaits {
             tokio::task::yield_now().await;
@@ -219,7 +217,7 @@ async fn scripts_of_a_crowd(server: &RedisServer, locks: &LockManager, body_awai
     };
     let tasks: JoinSet<_> = (0..100).map(|_| request(locks).fair(false).wait_forever().run(body())).collect();
     assert!(in_time(SOON * 4, tasks.join_all()).await.iter().all(Result::is_ok));
-    count().await - before
+    server.scripts().await - before
 }
 
 #[tokio::test]

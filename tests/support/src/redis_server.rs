@@ -404,6 +404,12 @@ impl RedisServer {
         self.keys().await.into_iter().find(|key| key.starts_with(&prefix))
     }
 
+    /// Returns how many scripts the server has run. That includes the compare-and-delete commands, which replace the
+    /// release script on Redis 8.4 and Valkey 9.
+    pub async fn scripts(&self) -> u64 {
+        self.calls(&["eval", "evalsha", "delex", "delifeq"]).await
+    }
+
     /// Returns how often the server has run these commands, all together.
     pub async fn calls(&self, commands: &[&str]) -> u64 {
         let stats: String = self.command(&["INFO", "commandstats"]).await;
