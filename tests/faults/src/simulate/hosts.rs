@@ -54,9 +54,6 @@ struct Lane {
 
 #[derive(Default)]
 struct Process {
-    polls: u64,
-    /// The process stops at the poll with this number, for so many us.
-    stops: Vec<(u64, u64)>,
     stopped_until: u64,
     /// It was killed.
     is_gone: bool,
@@ -90,11 +87,6 @@ impl Hosts {
         let state = self.state.borrow();
         let of_process = |(_, lane): &(u64, &Lane)| lane.process == process;
         (1..).zip(&state.lanes).filter(of_process).map(|(number, _)| number).collect()
-    }
-
-    /// Lets the process stop at its poll with this number.
-    pub fn plan_stop(&self, process: u32, at_poll: u64, lasts: u64) {
-        self.state.borrow_mut().process(process).stops.push((at_poll, lasts));
     }
 
     /// Begins a fault of the hosts.
@@ -193,18 +185,9 @@ impl World for Hosts {
             let process = state.lane(lane).process;
             let lane_runs = state.lane(lane).stopped_until <= now;
             let of_lane = state.process(process);
-            of_lane.polls += 1;
-            let polls = of_lane.polls;
-            let stop = of_lane.stops.iter().find(|(at, _)| *at == polls).map(|(_, lasts)| *lasts);
             let runs = lane_runs && of_lane.stopped_until <= now && !of_lane.is_gone;
-            if !runs || stop.is_some() {
+            if !runs {
                 state.lane(lane).waiting.push(waker.clone());
-                drop(state);
-                if let Some(lasts) = stop.filter(|_| runs) {
-                    self.stop(process, now, lasts);
-                } else if stop.is_some() {
-                    // It stands still already.
-                }
                 return None;
             }
             if is_put_off {
