@@ -9,6 +9,8 @@ fn a_program_can_make_each_error_and_see_how_it_answers() {
     let store = |kind| errors::store("order:42", StoreError::new(kind, "10.0.0.7:6379: refused"));
     for (error, status, begins) in [
         (errors::busy("order:42"), 409, "lock on `order:42` is busy: held by other-host:4242"),
+        (errors::already_done("order:42"), 409, "`order:42` was already completed"),
+        (errors::key_reused("order:42"), 422, "idempotency key `order:42` was already used"),
         (errors::lost("order:42", LostReason::Expired), 500, "lock on `order:42` was lost"),
         (store(StoreErrorKind::Unreachable), 503, "lock store error for `order:42`: 10.0.0.7"),
         (store(StoreErrorKind::Unfit), 500, "lock configuration error for `order:42`: 10.0.0.7"),
