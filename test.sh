@@ -21,7 +21,7 @@ The tests need Rust 1.94 and a C compiler. A plain `cargo test` runs those that 
   ./test.sh minimums           builds the libraries with the oldest version of each dependency
   ./test.sh dependencies       checks the licences, sources and duplicates of dependencies against deny.toml
   ./test.sh long [NAME..]      what runs for minutes: all or some of the parts in tests/scripts/long.sh
-  ./test.sh versions [NAME..]  the tests with a server, on each version of Redis, Valkey and PostgreSQL, or on some
+  ./test.sh versions [NAME..]  `./test.sh` on the newest Redis, Valkey and PostgreSQL, and a selection on older ones
 
 Everything else is an argument of `cargo test`, as in `./test.sh --test locking lease::renewal`. Such a selection
 ignores the tests that are marked with "needs ..". To run one of those, name it and add `-- --ignored`.
@@ -40,9 +40,9 @@ for package in distlock-cli exactly_once fenced_writes monitored_orders tonic_or
 done
 # These have `test = false` in Cargo.toml, so Cargo only builds them by name.
 with_servers=(--test apps --test locking --test servers)
-versions=(redis-server=6.2.6 redis-server=7.2.11 redis-server=7.4.7 redis-server=8.8.0 valkey-server=9.0.3 valkey-server=9.1.0)
-# The oldest supported version, and the newest.
-versions+=(postgresql=13.23 postgresql=18.6)
+# Packages of conda-forge. `versions` runs a selection on the older ones, and the default suite on any other.
+older_versions=(redis-server=6.2.6 redis-server=7.2.11 redis-server=7.4.7 valkey-server=9.0.3 postgresql=13.23)
+newest_versions=(redis-server=8.8.0 valkey-server=9.1.0 postgresql=18.6)
 
 # Runs a command, and prints how long it took.
 step() {
@@ -79,7 +79,7 @@ suite() {
     # Incremental state makes a first build slower and much larger. It pays off for single tests, which keep it.
     export CARGO_INCREMENTAL=${CARGO_INCREMENTAL-0}
     local binaries
-    binaries=$(step build_suite)
+    binaries=$(step build_suite) || return
     if [ "$mode" = all ] && [ "$(id -u)" != 0 ]; then
         echo "test.sh: the tests in tests/locking/file/as_root.rs run through sudo"
         sudo true || echo "test.sh: without sudo, they will fail" >&2
@@ -127,24 +127,37 @@ run_with_servers() {
     finish_report
 }
 
+# on_version NAME
+on_version() {
+    local programs status=0 selection
+    programs=$(prefix_of "$1")/bin
+    if [[ $1 = postgresql* ]]; then
+        local -x DISTLOCK_TEST_POSTGRES=$programs
+        selection=(postgres:: postgres_connecting:: every_store:: read_write::)
+        # The default suite has no soaks.
+        side_by_side=1 run_with_servers postgres_soak:: || status=1
+    else
+        local -x DISTLOCK_TEST_SERVER=$programs/${1%%=*}
+        selection=(store_contract:: waiting:: lease:: connecting:: cluster:: sentinel:: read_write:: --skip postgres)
+    fi
+    if [[ " ${older_versions[*]} " = *" $1 "* ]]; then
+        run_with_servers "${selection[@]}" || status=1
+    else
+        suite || status=1
+    fi
+    return $status
+}
+
 on_versions() {
-    [ $# -gt 0 ] || set -- "${versions[@]}"
-    local name programs failed=()
+    [ $# -gt 0 ] || set -- "${newest_versions[@]}" "${older_versions[@]}"
+    # As in `suite`, so that all versions share one build.
+    export CARGO_INCREMENTAL=${CARGO_INCREMENTAL-0}
+    local name program failed=()
     install_servers
     for name; do
-        programs=$(prefix_of "$name")/bin
-        if [[ $name = postgresql* ]]; then
-            install_version "$name" initdb
-            DISTLOCK_TEST_POSTGRES=$programs \
-                step run_with_servers postgres:: postgres_connecting:: postgres_soak:: every_store:: read_write:: ||
-                failed+=("$name")
-        else
-            install_version "$name" "${name%%=*}"
-            DISTLOCK_TEST_SERVER=$programs/${name%%=*} \
-                step run_with_servers store_contract:: waiting:: lease:: connecting:: cluster:: sentinel:: read_write:: \
-                --skip postgres ||
-                failed+=("$name")
-        fi
+        program=${name%%=*}
+        install_version "$name" "${program/postgresql/postgres}"
+        step on_version "$name" || failed+=("$name")
     done
     [ ${#failed[@]} = 0 ] || {
         echo "test.sh: tests failed on ${failed[*]}" >&2
