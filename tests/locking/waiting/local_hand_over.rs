@@ -58,7 +58,8 @@ async fn a_release_dropped_midway_hands_the_key_to_the_next_waiter() {
         let _ = release.as_mut().poll(&mut Context::from_waker(Waker::noop()));
     }
     let held = gets(second).await;
-    assert!(server.scripts().await <= before + 1 + own_questions(since), "the waiter has to ask");
+    let sent = server.scripts().await - before;
+    assert!((1..=1 + own_questions(since)).contains(&sent), "{sent} scripts");
     held.release().await.unwrap();
     assert!(server.keys().await.is_empty());
 }

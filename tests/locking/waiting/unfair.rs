@@ -227,7 +227,10 @@ async fn a_manager_that_can_queue_passes_leases_on_without_a_rival() {
         let (locks, since) = (manager(server.url()).await, Instant::now());
         // One release for every 17 holders, and a few scripts until the connection has subscribed.
         let scripts = scripts_of_a_crowd(&server, &locks, body_awaits).await;
-        assert!(scripts <= 15 + own_questions(since), "{scripts} scripts, body_awaits = {body_awaits}");
+        assert!(
+            (1..=15 + own_questions(since)).contains(&scripts),
+            "{scripts} scripts, body_awaits = {body_awaits}"
+        );
     }
 }
 
