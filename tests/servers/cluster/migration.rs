@@ -90,9 +90,11 @@ async fn waiters_of_a_slot_that_has_moved_are_served_at_once_and_in_their_order(
             order.lock().unwrap().push(number);
             guard.release().await.unwrap();
         }));
-        // The next one comes later.
         let lock = format!("lock:{name}");
         eventually(SOON, async || cluster.servers()[from].waiters_of(&lock).await > number).await;
+        // The server calculates an arrival from the waiter's latest request, so the order is only defined for
+        // arrivals that are further apart than that request's latency.
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
     }
     cluster.begin_move(slot, from, to).await;
     cluster.move_keys(slot, from, to).await;

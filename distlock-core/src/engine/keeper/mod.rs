@@ -297,7 +297,7 @@ mod tests {
         Keeper::for_current_runtime(&manager, &Arc::default()).unwrap()
     }
 
-    fn lease(sent: Moment) -> Arc<Lease> {
+    pub(super) fn lease(sent: Moment) -> Arc<Lease> {
         let (key, owner) = (Key::new("lock", "k").unwrap(), Owner::new(OwnerToken::random()));
         Lease::new(&key, &Options::new(TTL), &owner, &GrantTerms::new(sent, TTL), None, None, sent)
     }

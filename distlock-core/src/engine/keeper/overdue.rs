@@ -189,3 +189,21 @@ fn release_in_this_runtime(manager: &Arc<ManagerState>, keepers: &Weak<Keepers>,
         keeper.accept(owner.into_cleanup());
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{super::tests::lease, *};
+
+    #[tokio::test]
+    async fn a_backlog_is_only_overdue_while_its_oldest_release_is_unconfirmed() {
+        for (confirmed, overdue) in [(0, 0), (1, 3)] {
+            let mut leases: Vec<_> = (0..3).map(|_| lease(Moment::now())).collect();
+            let releases = leases.iter().map(|lease| Watched::Lease(Arc::downgrade(lease))).collect();
+            let mut backlog = Unconfirmed { releases, overdue: 0 };
+            assert!(backlog.begin_check());
+            leases.remove(confirmed);
+            backlog.pop_confirmed();
+            assert_eq!(backlog.overdue, overdue);
+        }
+    }
+}
