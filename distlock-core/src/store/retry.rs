@@ -27,7 +27,7 @@ const MAX_RESENDS: u8 = 2;
 const MAX_LOOKUP_WAIT: Duration = Duration::from_secs(15);
 const LOOKUP_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// An in-flight command that is resent if its connection breaks.
+/// An in-flight command that is resent if its connection is broken or stale.
 pub(crate) struct Resending<T> {
     pending: StoreFuture<T>,
     /// How many times the command has been resent.
@@ -61,7 +61,7 @@ impl<T> Resending<T> {
         self.pending
     }
 
-    /// Polls for the reply, and calls `send` to start another attempt if the connection breaks.
+    /// Polls for the reply, and calls `send` to start another attempt if the connection is broken or stale.
     ///
     /// If an earlier attempt may have been executed, the final error is marked as having an unknown outcome.
     pub(crate) fn poll(
@@ -98,7 +98,7 @@ impl<T> Resending<T> {
     }
 }
 
-/// Sends a command, and resends it if its connection breaks.
+/// Sends a command, and resends it if its connection is broken or stale.
 pub(crate) async fn send_with_retries<T>(send: impl Fn() -> StoreFuture<T>) -> Result<T, StoreError> {
     let mut command = Resending::new(send());
     poll_fn(|cx| command.poll(cx, &send)).await

@@ -164,6 +164,9 @@ pub enum StoreErrorKind {
     /// Usually a failover has demoted the server, or the URL points to a replica. For the next command,
     /// distlock resolves the host name again and reconnects. Retry the call, and if the error persists, point
     /// the URL at the primary.
+    ///
+    /// With a single Redis server or Sentinel, a new connection has reached a replica too, unless you supplied the
+    /// connection.
     ReadOnly,
     /// Fewer than the required number of [`replicas`](crate::LockManagerBuilder::replicas) acknowledged the
     /// write. A new lock is released again, and a renewal counts as failed.

@@ -13,7 +13,7 @@ include!("../short/nightly_job.rs");
 
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-async fn delete_old_rows(_due: DateTime<Utc>) -> Result<(), Error> {
+async fn delete_old_rows(_due: DateTime<Utc>) -> Result<(), BoxError> {
     other_service::request().await;
     Ok(())
 }

@@ -4,7 +4,7 @@ use distlock::{FencingToken, LockError, LockManager};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-/// A leader starts no new step after this time. After twice this time, `max_hold` cancels a step that hangs.
+/// How long each term starts new steps. If a step hangs, `max_hold` ends the term at twice this length.
 const TERM: Duration = Duration::from_secs(30 * 60);
 
 struct Scheduler {

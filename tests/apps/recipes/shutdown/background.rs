@@ -53,12 +53,12 @@ mod job {
 
     include!("../short/nightly_job.rs");
 
-    async fn delete_old_rows(_due: DateTime<Utc>) -> Result<(), Error> {
+    async fn delete_old_rows(_due: DateTime<Utc>) -> Result<(), BoxError> {
         super::work("job").await;
         Ok(())
     }
 
-    pub(super) async fn run_or_fail() -> Result<(), Error> {
+    pub(super) async fn run_or_fail() -> Result<(), BoxError> {
         if super::name() == super::BROKEN { Err("invalid schedule".into()) } else { run_schedule().await }
     }
 }
