@@ -58,6 +58,17 @@ async fn parameters_do_not_move_the_locks() {
 }
 
 #[test]
+fn a_parameter_that_does_not_apply_cannot_swallow_the_database() {
+    for query in ["socket_timeout=5/2", "restart_delay=5s/2", "db=0/2", "socket_timeout=5,redis://other"] {
+        let error = RedisStore::open(&format!("redis://h?{query}")).err().expect(query).to_string();
+        assert!(error.contains("database number before the `?`"), "{query}: {error}");
+    }
+    for query in ["client_name=web/2", "ssl_ca_certs=2026/ca.pem", "namespace=1/2"] {
+        assert!(RedisStore::open(&format!("redis://h?{query}")).is_ok(), "{query}");
+    }
+}
+
+#[test]
 fn invalid_settings_are_an_error() {
     let server = RedisServer::start();
     let url = |query: &str| format!("{}?{query}", server.url());

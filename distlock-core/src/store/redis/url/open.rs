@@ -100,6 +100,11 @@ fn applicable_parameters(query: &str, scheme: Scheme, is_socket: bool) -> Result
             "protocol" => {}
             "db" | "user" | "pass" if is_socket => {}
             _ if is_ignored(name, value, scheme)? => {}
+            _ if (name == "db" || !applies(name, scheme)) && is_number_with_path(value) => {
+                return Err("a URL parameter contains a path or another URL; put the database number before the `?`, \
+                            as in `redis://host/2?..`"
+                    .to_owned());
+            }
             _ if !applies(name, scheme) => {
                 let may_show = may_show_names(query) && query::is_plain_name(name);
                 let advice = "it is unknown, or belongs to another kind of deployment; remove it";
@@ -111,4 +116,11 @@ fn applicable_parameters(query: &str, scheme: Scheme, is_socket: bool) -> Result
         }
     }
     Ok(applicable.join("&"))
+}
+
+/// Returns whether a value is like `5/2` or `5s,redis://other`. In an unknown parameter, any other `/` may be part of
+/// a name.
+fn is_number_with_path(value: &str) -> bool {
+    let ends_with_database = value.split_once('/').is_some_and(|(_, path)| path.parse::<u32>().is_ok());
+    value.starts_with(|char: char| char.is_ascii_digit()) && (ends_with_database || value.contains("://"))
 }
