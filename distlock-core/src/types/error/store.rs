@@ -24,6 +24,7 @@ use super::write_with_sources;
 /// assert!(error.is_transient() && !error.outcome_unknown());
 /// ```
 #[derive(Clone)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts, which different layers add")]
 pub struct StoreError {
     kind: StoreErrorKind,
     detail: String,
