@@ -79,10 +79,11 @@ async fn a_run_locks_up_to_a_thousand_keys() {
     let server = RedisServer::start();
     let run = async |count: usize| {
         let keys: Vec<_> = (1..count).map(|number| format!("--and=layer:{number}")).collect();
-        let mut command = distlock_at(&server.url(), &["run", "layer:0"]);
+        let mut command = distlock_at(&server.url_with_long_timeouts(), &["run", "layer:0"]);
         command.args(keys).args(["--", crate::process::DISTLOCK, "ls"]).output().await.unwrap()
     };
     let listed = run(1000).await;
+    assert!(listed.status.success(), "{}", String::from_utf8_lossy(&listed.stderr));
     assert_eq!(String::from_utf8(listed.stdout).unwrap().matches("layer:").count(), 1000);
     assert_eq!(server.keys().await, [""; 0]);
 
