@@ -7,7 +7,7 @@ use std::{
 };
 
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGTSTP, SIGUSR1, SIGUSR2};
-use test_support::in_time;
+use test_support::{eventually, in_time};
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, BufReader, Lines},
     net::TcpSocket,
@@ -189,6 +189,15 @@ impl Running {
         in_time(SOON, stderr.read_to_string(&mut messages)).await.expect("its messages");
         (status.code().expect("it is not killed"), messages)
     }
+}
+
+/// Waits until `ps` shows this state for a process, such as `T` for a stopped one.
+pub(crate) async fn wait_for_state(process: &str, state: u8) {
+    eventually(SOON, async || {
+        let shown = Command::new("ps").args(["-o", "stat=", "-p", process]).output().await.expect("ps runs");
+        shown.stdout.trim_ascii().starts_with(&[state])
+    })
+    .await;
 }
 
 /// Returns the time since the Unix epoch, for comparison with `date +%s%N`.

@@ -6,14 +6,16 @@ use std::{
 };
 
 use pty_process::{OwnedReadPty, OwnedWritePty, Size};
-use test_support::eventually;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    process::{Child, Command},
+    process::Child,
     time::timeout,
 };
 
-use crate::{SOON, process::reset_ignored_signals};
+use crate::{
+    SOON,
+    process::{reset_ignored_signals, wait_for_state},
+};
 
 /// A command that prints its process ID, and reads two lines from the terminal. The screen only shows `got one` once it
 /// has the terminal.
@@ -80,11 +82,7 @@ impl Screen {
         let id = id.unwrap_or_else(|| panic!("no reader has started:\n{text}")).to_string();
         self.press("\x1a").await;
         self.wait_for(|text| text.contains("Stopped")).await;
-        eventually(SOON, async || {
-            let state = Command::new("ps").args(["-o", "stat=", "-p", &id]).output().await.expect("ps runs");
-            state.stdout.trim_ascii().starts_with(b"T")
-        })
-        .await;
+        wait_for_state(&id, b'T').await;
     }
 
     /// Closes the terminal, and returns the process.
