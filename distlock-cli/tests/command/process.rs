@@ -155,7 +155,12 @@ impl Running {
 
     /// Returns the next line, or `None` once every process that shares the pipe has exited.
     pub(crate) async fn line(&mut self) -> Option<String> {
-        in_time(SOON, self.lines.next_line()).await.expect("output")
+        self.line_within(SOON).await
+    }
+
+    /// Like [`Self::line`], with another timeout.
+    pub(crate) async fn line_within(&mut self, limit: Duration) -> Option<String> {
+        in_time(limit, self.lines.next_line()).await.expect("output")
     }
 
     /// Returns the remaining lines, once every process that shares the pipe has exited.

@@ -66,7 +66,7 @@ async fn held_locks_are_shown_without_reading_100_000_records() {
     }
 
     let mut screen = Screen::distlock(&["top", "--every", "1h"], &server.url(), 24, 100);
-    screen.wait_for(|text| text.contains("order:42")).await;
+    screen.wait_within(BULK, |text| text.contains("order:42")).await;
     assert_cheap(&server, "top").await;
 
     let (_page, address, _) = ui::start_at(&server.url(), &[]).await;
@@ -87,7 +87,7 @@ async fn ls_prints_the_held_locks_before_100_000_records() {
     let _held = complete_and_hold(&server).await;
     fill(&server).await;
     let mut listing = Running::start_without_waiting(&mut distlock_at(&server.url(), &["ls", "--all"]));
-    assert!(listing.line().await.unwrap().starts_with("KEY"));
+    assert!(listing.line_within(BULK).await.unwrap().starts_with("KEY"));
     assert!(listing.line().await.unwrap().starts_with("order:42"));
     assert!(server.calls(&["getrange"]).await < RECORDS);
 }

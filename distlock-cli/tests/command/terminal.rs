@@ -49,7 +49,12 @@ impl Screen {
 
     /// Reads output until the screen contents satisfy `wanted`.
     pub(crate) async fn wait_for(&mut self, wanted: impl Fn(&str) -> bool) {
-        let end = Instant::now() + SOON;
+        self.wait_within(SOON, wanted).await;
+    }
+
+    /// Like [`Self::wait_for`], with another timeout.
+    pub(crate) async fn wait_within(&mut self, limit: Duration, wanted: impl Fn(&str) -> bool) {
+        let end = Instant::now() + limit;
         while !wanted(&self.text()) {
             assert!(Instant::now() < end, "the terminal shows:\n{}", self.text());
             let mut bytes = [0; 4096];
