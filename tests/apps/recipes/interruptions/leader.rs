@@ -121,7 +121,7 @@ fn the_example_and_the_rustdoc_end_their_terms_like_the_recipe() {
     let copies = [
         include_str!("../short/leader.rs"),
         include_str!("../../../../examples/leader.rs"),
-        include_str!("../../../../distlock-core/src/election.rs"),
+        include_str!("../../../../distlock-core/src/election/mod.rs"),
     ];
     for code in [
         ".max_hold(2 * TERM)",
