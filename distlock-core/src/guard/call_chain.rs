@@ -1,7 +1,7 @@
 //! Tracks the leases that the current call chain holds. A nested call for the same key then fails instead of
 //! deadlocking, and a ticket can cover the locks of its callers.
 
-use std::{future::poll_fn, pin::Pin, sync::Arc};
+use std::{future::poll_fn, pin::pin, sync::Arc};
 
 use tokio::task::{Id, try_id};
 
@@ -108,13 +108,14 @@ impl Frame {
 }
 
 /// Makes `future` part of the current call chain, although another task will poll it.
-pub(super) fn inherit<F: Future + Unpin>(mut future: F) -> impl Future<Output = F::Output> {
+pub(super) fn inherit<F: Future>(future: F) -> impl Future<Output = F::Output> {
     let (chain, caller) = (innermost(), try_id());
     async move {
         let chain = chain.and_then(|frame| frame.adopt(caller));
+        let mut future = pin!(future);
         poll_fn(move |cx| {
             let _entered = scope(chain.clone());
-            Pin::new(&mut future).poll(cx)
+            future.as_mut().poll(cx)
         })
         .await
     }
