@@ -49,6 +49,7 @@ fn every_form_of_a_request_compiles_below_26_layers() {
         "run_once(async { Outcome::Ok(()) }).await??",
         "replay().run_once(async { Outcome::Ok(()) }).await??",
         "election().campaign().await?.run(async |_| Ok(())).await",
+        "election().run(async |_, _| Outcome::Ok(())).await?",
     ] {
         let body = format!(r#"distlock::LockManager::in_memory().lock("k").{call}; Ok(())"#);
         assert_compiles("deep_request", layers, &format!("async fn layer_0() -> Outcome {{ {body} }}"));

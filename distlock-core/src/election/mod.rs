@@ -1,8 +1,8 @@
 //! Leader election, implemented as a loop around a fenced lock.
 //!
-//! The user writes that loop, and passes a new closure for each term. A loop of ours would need an
-//! `AsyncFnMut` to lend the captured state to each term, and rustc often cannot prove that the future of such
-//! a closure is `Send`.
+//! `task` has the loop of [`Election::run`]. A user who needs borrowed state writes the loop instead, and passes a new
+//! closure for each term. A loop of ours would need an `AsyncFnMut` to lend that state to each term, and rustc often
+//! cannot prove that the future of such a closure is `Send`.
 
 use std::{
     error::Error,
@@ -14,6 +14,7 @@ use std::{
 
 use futures_util::{FutureExt, future::BoxFuture};
 use tokio::time::{Instant, sleep_until};
+use tokio_util::sync::CancellationToken;
 
 use crate::{
     acquire::CampaignErrors,
@@ -28,6 +29,8 @@ use crate::{
     util::{backoff::Backoff, sync::pinned},
 };
 
+mod task;
+
 /// The backoff between terms. It doubles after each term shorter than `MAX_BACKOFF`.
 const CAMPAIGN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), MAX_BACKOFF).with_jitter(0.5);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
@@ -35,8 +38,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(5);
 impl LockRequest {
     /// Creates a candidate for a leader election on this key.
     ///
-    /// Nothing is sent to the store until you call [`Election::campaign`]. The lock is always
-    /// [`fenced`](Self::fenced), and [`wait`](Self::wait) is ignored. See [`Election`] for examples.
+    /// Nothing is sent to the store until you await [`Election::run`] or [`Election::campaign`]. The lock is always
+    /// [`fenced`](Self::fenced), and [`wait`](Self::wait) is ignored. See [`Election`] for an example.
     #[doc(alias("leader election", "candidate"))]
     pub fn election(self) -> Election {
         Election::new(self, Choice::Election)
@@ -56,8 +59,8 @@ impl LockRequest {
     /// - The future returns `ControlFlow::Continue(())`. The lock is released, and the call campaigns again.
     /// - The lock is lost. The future is cancelled at its next await, and the call campaigns again.
     ///
-    /// This is a loop around an [`Election`], whose documentation covers backoff, `max_hold`, logging and
-    /// shutdown. Use [`election`](Self::election) instead if your code needs `?` or changes captured state.
+    /// This is a loop around an [`Election`], whose documentation covers backoff, `max_hold` and logging.
+    /// Use [`election`](Self::election) instead if your code needs `?` or changes captured state.
     ///
     /// # Edge cases
     /// `Break` ends the call even if the lock was lost after the future's last await. If that matters, check
@@ -122,77 +125,57 @@ impl LockRequest {
 
 /// A candidate in a leader election. Created by [`LockRequest::election`].
 ///
-/// Of all the candidates for a key, one is the leader at a time. Call [`campaign`](Self::campaign) in a loop.
-/// It waits until this candidate is the leader, and returns a [`Term`], which runs the leader's code. That code
-/// can use `?` and change captured variables. If it returns an error or loses the lock, the term ends, another
-/// candidate takes over, and your loop campaigns again.
+/// Of all the candidates for a key, one is the leader at a time. Each period of leadership is a *term*. Pass the
+/// leader's function to [`run`](Self::run), which calls it at the start of each of this candidate's terms. To borrow
+/// state, or to leave the election after a term, call [`campaign`](Self::campaign) in your own loop instead.
 ///
 /// Every term has a higher [fencing token](LockGuard::fencing_token) than all earlier terms. The start and the
 /// end of each term are logged at INFO level.
 ///
 /// # Limiting a term
 /// Set [`max_hold`](LockRequest::max_hold) so that a hung leader is eventually replaced. Reaching the limit
-/// is not logged or counted as a lost lock. It also cancels a healthy leader in the middle of its work, so end
-/// each term earlier, as the example does.
+/// is not logged or counted as a lost lock. The limit would also cancel a healthy leader in the middle of its work,
+/// so `run` signals the leader to return after half of that time. With `campaign`, end each term early yourself.
 ///
 /// A leader can overrun the limit if it blocks its thread, or if a spawned task keeps the guard. If the lease
 /// expires in the meantime, another leader may start. The lock is then reported as lost, with
 /// [`LostReason::Expired`], when the old leader's guard is dropped.
 ///
-/// # Shutdown
-/// To step down, tell the leader's code to return after its current step. Then call
-/// [`drain`](crate::LockManager::drain), which waits for the term to end, and cancels it after the grace period.
-///
-/// Dropping the future of your loop, or aborting its task, cancels the step and releases the key at once. The next
-/// leader can then repeat a request that is still in flight.
-///
 /// # Examples
+/// The leader's function takes a [`CancellationToken`], so add the `tokio-util` crate, version 0.7.
+///
 /// ```
 /// # extern crate distlock_core as distlock;
-/// use std::{pin::pin, time::Duration};
+/// use std::{error::Error, sync::Arc, time::Duration};
 ///
+/// use distlock::{LockError, LockGuard, LockManager};
 /// use tokio::time::{sleep, timeout};
 /// use tokio_util::sync::CancellationToken;
 ///
-/// // How long each term starts new steps. If a step hangs, `max_hold` ends the term at twice this length.
-/// const TERM: Duration = Duration::from_secs(30 * 60);
+/// const HOUR: Duration = Duration::from_secs(3600);
+/// const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 ///
-/// # async fn schedule_jobs(_: Option<distlock::FencingToken>) -> std::io::Result<u64> { Ok(1) }
-/// # async fn example() {
-/// let manager = distlock::LockManager::in_memory();
-/// let mut election = manager.lock("scheduler").max_hold(2 * TERM).election();
-/// let shutdown = CancellationToken::new();
-/// let stop = shutdown.clone();
-/// tokio::spawn(async move {
-///     let mut scheduled = 0;
-///     while let Some(Ok(term)) = stop.run_until_cancelled(election.campaign()).await {
-///         println!("this instance has scheduled {scheduled} jobs in its earlier terms");
-///         let step_down = stop.child_token();
-///         let mut leading = pin!(term.run(async |lease| {
-///             while !step_down.is_cancelled() {
-///                 scheduled += schedule_jobs(lease.fencing_token()).await?;
-///                 // Wrap every wait for work in `run_until_cancelled`, but never the work itself.
-///                 step_down.run_until_cancelled(sleep(Duration::from_secs(10))).await;
-///             }
-///             Ok(())
-///         }));
-///         // The timeout only borrows `leading`, so it does not cancel the current step.
-///         if timeout(TERM, &mut leading).await.is_err() {
-///             step_down.cancel();
-///             leading.await;
-///         }
+/// async fn lead(locks: LockManager) -> Result<(), LockError> {
+///     locks.lock("relay").max_hold(HOUR).election().run(relay).await
+/// }
+///
+/// async fn relay(lease: Arc<LockGuard>, stop: CancellationToken) -> Result<(), Box<dyn Error + Send + Sync>> {
+///     // Load shared state here, because other instances may have led since the last term.
+///     let mut position = timeout(REQUEST_TIMEOUT, load_position()).await??;
+///     while !stop.is_cancelled() {
+///         position = timeout(REQUEST_TIMEOUT, publish_batch(position)).await??;
+///         timeout(REQUEST_TIMEOUT, save_position(position, lease.fencing_token())).await??;
+///         // Wrap every wait for work in `run_until_cancelled`, but never the work itself.
+///         stop.run_until_cancelled(sleep(Duration::from_secs(10))).await;
 ///     }
-/// });
-/// # tokio::task::yield_now().await;
-/// // On SIGTERM:
-/// shutdown.cancel();
-/// manager.drain(Duration::from_secs(10)).await;
-/// # }
-/// # let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-/// # runtime.block_on(example());
+///     Ok(())
+/// }
+/// # async fn load_position() -> std::io::Result<u64> { Ok(0) }
+/// # async fn publish_batch(position: u64) -> std::io::Result<u64> { Ok(position + 1) }
+/// # async fn save_position(_: u64, _: Option<distlock::FencingToken>) -> std::io::Result<()> { Ok(()) }
 /// ```
 #[doc(alias("leader election", "singleton"))]
-#[must_use = "a candidate does nothing until `campaign` is awaited"]
+#[must_use = "a candidate does nothing until `run` or `campaign` is awaited"]
 #[derive(Debug)]
 pub struct Election {
     request: LockRequest,
@@ -210,6 +193,80 @@ impl Election {
         request.options.is_term = true;
         let campaign_errors = CampaignErrors::new(request.name.clone(), request.template);
         Self { request, method, campaign_errors, backoff: CAMPAIGN_BACKOFF, resumes_at: None }
+    }
+
+    /// Takes part in the election, and calls `leader` at the start of each of this candidate's terms.
+    ///
+    /// `leader` gets the lock's guard and a token. It should work in short *steps*, and return when the token is
+    /// cancelled. The key stays locked until then, so the next leader does not repeat an unfinished step. The token
+    /// is cancelled:
+    ///
+    /// - when this method's future is dropped;
+    /// - when a [drain](crate::LockManager::drain) begins;
+    /// - after half of [`max_hold`](LockRequest::max_hold), if you have set that limit.
+    ///
+    /// `leader` itself is cancelled at its next await if the lease is lost, at the full `max_hold`, on
+    /// [`shutdown`](crate::LockManager::shutdown), and at the end of the drain's grace period.
+    ///
+    /// A return, an error or a panic only ends the term, and the candidate [backs off and campaigns](Self::campaign)
+    /// again. An error is logged at WARN level, and a panic at ERROR level.
+    ///
+    /// This method returns `Ok(())` once a drain or a shutdown has begun, and this candidate's term has ended.
+    /// Other work and releases may still be in progress then, so await `drain` before the program exits.
+    ///
+    /// # Tasks
+    /// The election runs in a separate task, which starts at the first poll. Like a function with `detach`, that
+    /// task inherits the caller's tracing span, [`with_manager`](crate::with_manager) and call chain.
+    ///
+    /// `leader` must await the tasks that it spawns. The token is also cancelled when the term ends, before the key
+    /// is released, but the release does not wait for tasks that watch the token. Only a clone of the
+    /// `Arc<LockGuard>` delays the release.
+    ///
+    /// # Errors
+    /// The same as [`campaign`](Self::campaign), except that a drain or a shutdown of the manager is no error.
+    ///
+    /// # Cancel safety
+    /// Dropping the future cancels the token, and the candidate starts no further term. A running `leader`
+    /// continues under its lock. Call `drain` to wait for it.
+    ///
+    /// # Examples
+    /// [`Election`] shows a leader's function. To pass state to that function, clone the state for each term:
+    ///
+    /// ```
+    /// # extern crate distlock_core as distlock;
+    /// # use std::{sync::Arc, time::Duration};
+    /// # use tokio_util::sync::CancellationToken;
+    /// # const HOUR: Duration = Duration::from_secs(3600);
+    /// # async fn relay(_: Arc<()>, _: Arc<distlock::LockGuard>, stop: CancellationToken) -> std::io::Result<()> {
+    /// #     stop.cancelled().await;
+    /// #     Ok(())
+    /// # }
+    /// # async fn example() -> Result<(), distlock::LockError> {
+    /// # let (locks, pool) = (distlock::LockManager::in_memory(), Arc::new(()));
+    /// # let shutdown_signal = tokio::time::sleep(Duration::from_millis(10));
+    /// let election = locks.lock("relay").max_hold(HOUR).election();
+    /// let result = tokio::select! {
+    ///     result = election.run(move |lease, stop| relay(pool.clone(), lease, stop)) => result,
+    ///     () = shutdown_signal => Ok(()),
+    /// };
+    /// // Gives the current step 10 s, then cancels it and releases the key.
+    /// locks.drain(Duration::from_secs(10)).await;
+    /// result
+    /// # }
+    /// # let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    /// # runtime.block_on(example()).unwrap();
+    /// ```
+    pub async fn run<E, F, L>(self, mut leader: L) -> Result<(), LockError>
+    where
+        E: Into<Box<dyn Error + Send + Sync>>,
+        F: Future<Output = Result<(), E>> + Send + 'static,
+        L: FnMut(Arc<LockGuard>, CancellationToken) -> F + Send + 'static,
+    {
+        let leader: task::Leader = Box::new(move |lease, stop| {
+            let leading = leader(lease, stop);
+            Box::pin(async { leading.await.map_err(Into::into) })
+        });
+        self.run_in_task(leader).await
     }
 
     /// Waits until this candidate is the leader, and returns its term.
@@ -319,7 +376,9 @@ impl Term<'_> {
     /// If `body` panics, the lock is released and the panic is propagated.
     ///
     /// # Cancel safety
-    /// Dropping the future cancels `body`, and then releases the lock in the background.
+    /// Dropping the future cancels `body`, and then releases the lock in the background. The next leader can then
+    /// repeat a request that is still in flight. To avoid that at shutdown, signal `body` to return, and call
+    /// [`drain`](crate::LockManager::drain), or use [`Election::run`].
     ///
     /// # Examples
     /// Campaign until one of this candidate's terms has finished the work:

@@ -48,8 +48,13 @@ impl Instance {
 
     /// Sends SIGTERM, as a deployment does, and then calls [`finish`](Self::finish).
     pub(crate) async fn terminate(self) -> String {
+        self.stop_with("-TERM").await
+    }
+
+    /// Like [`terminate`](Self::terminate), with a signal such as `-INT`.
+    pub(crate) async fn stop_with(self, signal: &str) -> String {
         assert!(
-            Command::new("kill").args(["-TERM", &self.process.id().to_string()]).status().unwrap().success()
+            Command::new("kill").args([signal, &self.process.id().to_string()]).status().unwrap().success()
         );
         self.finish().await
     }

@@ -43,8 +43,7 @@ async fn a_leader_that_is_shut_down_hands_over_without_waiting_for_the_ttl() {
         wait_for_standbys(&server, 1).await;
         assert_eq!(standby.count("scheduled job"), 0);
         let output = leader.terminate().await;
-        let scheduled = output.matches("scheduled job").count();
-        assert!(output.contains(&format!("this instance scheduled {scheduled} jobs")), "{output}");
+        assert!(output.contains("stepping down after job"), "{output}");
         assert!(output.contains("leader term ended") && !output.contains("lock lost"), "{output}");
         standby.wait_for("scheduled job").await;
         leader = standby;
@@ -68,7 +67,7 @@ async fn a_standby_takes_over_after_a_crash() {
 }
 
 #[tokio::test]
-async fn a_leader_whose_database_fails_steps_down_and_leads_again_with_its_state() {
+async fn a_leader_whose_database_fails_steps_down_and_leads_again() {
     let server = RedisServer::start();
     let leader = start(&server, "leader.log", "10m");
     leader.wait_for("scheduled job").await;
@@ -80,7 +79,6 @@ async fn a_leader_whose_database_fails_steps_down_and_leads_again_with_its_state
     let before = leader.count("scheduled job");
     fs::remove_file(database(&server)).unwrap();
     eventually(EVENTUALLY, || ready(leader.count("scheduled job") > before)).await;
-    let output = leader.terminate().await;
-    let scheduled = output.matches("scheduled job").count();
-    assert!(output.contains(&format!("this instance scheduled {scheduled} jobs")), "{output}");
+    leader.terminate().await;
+    assert_eq!(count_terms(&server), 1, "the new file has the jobs of one term");
 }

@@ -5,7 +5,7 @@ use std::{cell::RefCell, error::Error, time::Duration};
 
 use tokio::time::sleep;
 
-/// How long a request takes. This is within the recipes' timeouts and grace periods.
+/// How long a request takes. This is within the recipes' grace periods, and all timeouts except the leader's.
 pub(super) const LATENCY: Duration = Duration::from_secs(7);
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -42,11 +42,15 @@ pub(super) fn set_hangs(hangs: bool) {
 
 /// Sends a request, and returns its number.
 pub(super) async fn request() -> usize {
+    request_with_latency(LATENCY).await
+}
+
+pub(super) async fn request_with_latency(latency: Duration) -> usize {
     let (number, latency) = SERVICE.with_borrow_mut(|Service { counts, hangs }| {
         counts.received += 1;
         counts.running += 1;
         counts.peak = counts.peak.max(counts.running);
-        (counts.received, if *hangs { Duration::MAX } else { LATENCY })
+        (counts.received, if *hangs { Duration::MAX } else { latency })
     });
     let work = tokio::spawn(async move {
         sleep(latency).await;

@@ -8,7 +8,7 @@ use tokio::{
     task::JoinHandle,
     time::{advance, sleep, timeout},
 };
-use tracing::Level;
+use tracing::{Instrument, Level, instrument::WithSubscriber};
 
 use super::{recorder::Recorder, run, run_paused};
 use crate::long_timeouts;
@@ -51,6 +51,39 @@ fn each_term_logs_its_start_and_its_end_and_only_an_error_is_a_warning() {
     let [failed] = &warnings[..] else { panic!("{warnings:?}") };
     assert_eq!((failed.level, &*failed.text), (Level::WARN, "leader returned an error; stepping down"));
     assert_eq!(failed.field("error"), "the database is down");
+}
+
+#[test]
+fn run_logs_a_panic_as_an_error_to_its_callers_subscriber_and_span() {
+    let recorder = Recorder::default();
+    recorder.limit_to(Level::INFO);
+    let service = async {
+        let locks = LockManager::in_memory();
+        let mut terms = 0;
+        let candidate = locks.lock("scheduler").template("leader").election().run(move |_, stop| {
+            terms += 1;
+            async move {
+                match terms {
+                    1 => panic!("a bad row"),
+                    2 => return Err("the database is down"),
+                    _ => stop.cancelled().await,
+                }
+                Ok(())
+            }
+        });
+        timeout(SECOND, candidate.instrument(tracing::info_span!("jobs"))).await.unwrap_err();
+        locks.drain(SECOND).await;
+    };
+    run_paused(service.with_subscriber(recorder.clone()));
+    let ended = recorder.events(ENDED);
+    let outcomes: Vec<_> = ended.iter().map(|event| event.field("outcome")).collect();
+    assert_eq!(outcomes, ["panicked", "failed", "finished"]);
+    let problems: Vec<_> = recorder.take().into_iter().filter(|event| event.level != Level::INFO).collect();
+    let [panicked, failed] = &problems[..] else { panic!("{problems:?}") };
+    assert_eq!((panicked.level, &*panicked.text), (Level::ERROR, "leader panicked; stepping down"));
+    assert_eq!((panicked.field("key"), panicked.field("template")), ("scheduler", "leader"));
+    assert_eq!(panicked.parent.as_deref(), Some("jobs"));
+    assert_eq!((failed.level, failed.field("error")), (Level::WARN, "the database is down"));
 }
 
 #[test]

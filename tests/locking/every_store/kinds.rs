@@ -111,3 +111,9 @@ async fn a_follower_takes_over_when_the_leader_stops_or_loses_its_lease(store: F
     assert_eq!([first.0, second.0, third.0], ["one", "two", "one"]);
     assert!(first.1 < second.1 && second.1 < third.1, "{first:?}, {second:?}, {third:?}");
 }
+
+on_every_store!(a_leader_finishes_its_step_before_the_next_one_starts);
+async fn a_leader_finishes_its_step_before_the_next_one_starts(store: Fixture) {
+    let (one, two) = store.two_managers().await;
+    crate::change_of_leader::change_leaders(&one, &two).await;
+}

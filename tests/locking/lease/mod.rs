@@ -10,6 +10,7 @@ mod between_polls;
 mod blocking;
 mod conflicts;
 mod durations;
+mod election_task;
 mod elections;
 mod fencing_counters;
 mod holders;

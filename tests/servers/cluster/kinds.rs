@@ -133,3 +133,10 @@ async fn a_leader_does_its_work_once() {
     let is_done = |answer: &&Result<_, LockError>| matches!(answer, Err(LockError::AlreadyDone { .. }));
     assert!(one.is_ok() != other.is_ok() && [&one, &other].iter().any(is_done), "{one:?}, {other:?}");
 }
+
+#[tokio::test]
+async fn a_leader_finishes_its_step_before_the_next_one_starts() {
+    let cluster = shared().await;
+    let (one, two) = (connect(cluster).await, connect(cluster).await);
+    crate::change_of_leader::change_leaders(&one, &two).await;
+}

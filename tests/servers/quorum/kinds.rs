@@ -54,3 +54,10 @@ async fn a_leader_that_a_majority_has_forgotten_is_stopped_and_gets_a_higher_ter
     });
     assert!(in_time(SOON, led).await.unwrap() > first.get());
 }
+
+#[tokio::test]
+async fn a_leader_finishes_its_step_before_the_next_one_starts() {
+    let servers = servers::<3>();
+    let [one, two] = [(); 2].map(|()| quorum(&servers).build().unwrap());
+    crate::change_of_leader::change_leaders(&one, &two).await;
+}

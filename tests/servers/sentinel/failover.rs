@@ -125,3 +125,10 @@ async fn a_primary_that_is_cut_off_from_the_sentinels_is_left_without_an_error()
     })
     .await;
 }
+
+#[tokio::test]
+async fn a_leader_finishes_its_step_before_the_next_one_starts() {
+    let watched = Watched::start_with_gates(&[]).await;
+    let [one, two] = [(); 2].map(|()| long_timeouts::builder().url(watched.url()).build().unwrap());
+    crate::change_of_leader::change_leaders(&one, &two).await;
+}

@@ -36,6 +36,7 @@ use tokio::{
     sync::{Notify, Semaphore, mpsc},
     time::{Instant, sleep, timeout_at},
 };
+use tokio_util::sync::CancellationToken;
 
 use crate::{
     engine::{
@@ -73,6 +74,9 @@ pub(crate) struct KeeperState {
     pub(crate) manager: Arc<ManagerState>,
     /// This runtime's local wait queues.
     pub(crate) wait_queues: WaitQueues,
+    /// Cancelled when a drain or a shutdown begins, which stops this runtime's elections. It is not in the manager's state,
+    /// because a drain in a forked child must not wake the parent's tasks.
+    pub(crate) draining: CancellationToken,
     /// The manager's keepers for all runtimes.
     keepers: Weak<Keepers>,
     runtime: RuntimeId,
@@ -134,6 +138,7 @@ impl Keeper {
         let state = Arc::new(KeeperState {
             manager: Arc::clone(manager),
             wait_queues: WaitQueues::default(),
+            draining: CancellationToken::new(),
             keepers: Arc::downgrade(keepers),
             runtime: RuntimeId::of(&runtime),
             process: sys::process_id(),

@@ -9,6 +9,8 @@ use tokio::time::timeout;
 mod idempotency;
 mod leader;
 mod nightly_job;
+mod own_election_loop;
+mod panics;
 mod semaphores;
 
 const SECOND: Duration = Duration::from_secs(1);

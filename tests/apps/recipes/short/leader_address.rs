@@ -9,6 +9,6 @@ async fn connect(url: &str, address: SocketAddr) -> Result<LockManager, LockErro
 
 /// Returns `None` while there is no leader.
 async fn leader_address(locks: &LockManager) -> Result<Option<SocketAddr>, LockError> {
-    let leader = locks.inspect("scheduler").await?;
+    let leader = locks.inspect("relay").await?;
     Ok(leader.and_then(|leader| leader.label?.parse().ok()))
 }

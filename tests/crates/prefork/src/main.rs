@@ -5,12 +5,14 @@
 //! With `store`, it prints whether the file that shows its life outlasts a child that drops the `file://` store.
 //! With `guard`, it prints what an inherited guard reports in a child.
 //! With `logging`, it prints what a child and its parent log when they drop a locked function.
+//! With `election`, it prints whether a child and its parent cancel a leader's token.
 
 use std::time::Duration;
 
 use distlock::{Key, LockManager, OwnerToken, Store, store::FileStore};
 use tokio::runtime::{Builder, Runtime};
 
+mod election;
 mod guard;
 mod inherited;
 mod logging;
@@ -19,22 +21,19 @@ const WORKERS: usize = 3;
 
 fn main() {
     let url = std::env::args().nth(1).expect("the URL of a store");
-    if std::env::args().nth(2).is_some_and(|mode| mode == "store") {
-        println!("the parent's file is still locked: {}", presence_outlasts_a_child(&url));
-        return;
+    match std::env::args().nth(2).as_deref() {
+        Some("store") => println!("the parent's file is still locked: {}", presence_outlasts_a_child(&url)),
+        Some("guard") => guard::report(&url),
+        Some("logging") => logging::report(&url),
+        Some("election") => election::report(&url),
+        Some(ending) => {
+            println!("all children exited: {}", inherited::children_exit(&url, ending == "drain"))
+        }
+        None => fork_workers(&url),
     }
-    if std::env::args().nth(2).is_some_and(|mode| mode == "guard") {
-        guard::report(&url);
-        return;
-    }
-    if std::env::args().nth(2).is_some_and(|mode| mode == "logging") {
-        logging::report(&url);
-        return;
-    }
-    if let Some(ending) = std::env::args().nth(2) {
-        println!("all children exited: {}", inherited::children_exit(&url, ending == "drain"));
-        return;
-    }
+}
+
+fn fork_workers(url: &str) {
     // What a parent draws fills a buffer of random bytes, which every child gets a copy of.
     let _ = OwnerToken::random();
     let workers: Vec<_> = (0..WORKERS)
@@ -42,14 +41,14 @@ fn main() {
             // SAFETY: this process has one thread, so that the child finds no lock taken by a thread that it
             // lacks.
             match unsafe { libc::fork() } {
-                0 => run_worker(&url),
+                0 => run_worker(url),
                 child => child,
             }
         })
         .collect();
     let granted = workers.into_iter().filter(|worker| has_succeeded(*worker)).count();
     println!("{granted} of {WORKERS} workers held the key");
-    println!("the parent's lock outlasted its child: {}", outlasts_a_child(&url));
+    println!("the parent's lock outlasted its child: {}", outlasts_a_child(url));
 }
 
 fn runtime() -> Runtime {

@@ -86,3 +86,17 @@ fn a_dropped_function_is_logged_in_the_parent_but_not_in_the_child() {
     assert!(text.starts_with("the child has exited: true\n"), "{text}");
     assert_eq!(text.matches("dropped before it finished").count(), 1, "{text}");
 }
+
+#[test]
+fn a_child_cancels_no_token_of_an_inherited_election() {
+    let server = RedisServer::start();
+    let args = [&server.url_with_long_timeouts(), "election"];
+    let output = Command::new(env!("CARGO_BIN_EXE_prefork")).args(args).output().unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
+    let expected = [
+        "cancelled by the child's drop: false",
+        "cancelled by the child's drain: false",
+        "cancelled by the parent's drop: true",
+    ];
+    assert_eq!(Vec::from_iter(text.lines()), expected, "{}", String::from_utf8_lossy(&output.stderr));
+}

@@ -1,0 +1,124 @@
+//! The task behind [`Election::run`]. The user's function is a trait object here, so only this crate compiles the task.
+//!
+//! Three tokens form a chain, in which each cancels the next:
+//!
+//! 1. The keeper's token is cancelled by a drain or a shutdown.
+//! 2. The candidate's token is also cancelled when the caller is dropped.
+//! 3. The term's token, which the user gets, is also cancelled after half of `max_hold`, and when the term ends.
+
+use std::{
+    error::Error,
+    mem,
+    panic::{AssertUnwindSafe, resume_unwind},
+    sync::Arc,
+    time::Duration,
+};
+
+use futures_util::{FutureExt, future::BoxFuture};
+use tokio::time::sleep;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::Election;
+use crate::{
+    engine::{keeper::Keeper, state::Phase},
+    guard::{LockGuard, inherit_context},
+    telemetry::events,
+    types::{
+        error::{LockError, StoreError, StoreErrorKind},
+        options::misuse,
+    },
+    util::sys,
+};
+
+/// The user's function.
+pub(super) type Leader =
+    Box<dyn FnMut(Arc<LockGuard>, CancellationToken) -> BoxFuture<'static, LeaderResult> + Send>;
+
+type LeaderResult = Result<(), Box<dyn Error + Send + Sync>>;
+
+impl Election {
+    /// Spawns the candidate's task, and waits for its result.
+    pub(super) fn run_in_task(self, leader: Leader) -> BoxFuture<'static, Result<(), LockError>> {
+        Box::pin(async move {
+            let key = self.request.name.clone();
+            // Without a runtime, or without its timers, this fails as `campaign` does.
+            let keeper = self.request.manager.keeper().map_err(|error| misuse(&key, error.to_string()));
+            let keeper =
+                keeper.inspect_err(|error| events::campaign_abandoned(error, self.request.template))?;
+            // A drain sets its phase before it looks for keepers. So either it cancels this keeper's token, or this
+            // call sees the phase.
+            if keeper.manager.has_reached(Phase::Draining) {
+                return Ok(());
+            }
+            let stop = keeper.draining.child_token();
+            let _stop_on_drop = StopOnDrop { guard: Some(stop.clone().drop_guard()), keeper };
+            match sys::spawn_here(inherit_context(self.run_terms(leader, stop))).await {
+                Ok(result) => result,
+                // The task catches the leader's panics, but not those of a custom store during a campaign.
+                Err(error) if error.is_panic() => resume_unwind(error.into_panic()),
+                Err(_) => {
+                    let detail = "the tokio runtime that ran the election was shut down";
+                    Err(StoreError::new(StoreErrorKind::ShutDown, detail).for_key(&key))
+                }
+            }
+        })
+    }
+
+    /// Campaigns and leads until `stop` is cancelled.
+    async fn run_terms(mut self, mut leader: Leader, stop: CancellationToken) -> Result<(), LockError> {
+        let (key, template) = (self.request.name.clone(), self.request.template);
+        let manager = Arc::clone(self.request.manager.state());
+        let step_down_after = self.request.options.max_hold.map_or(Duration::MAX, |limit| limit / 2);
+        loop {
+            // `run_until_cancelled` would prefer a grant that is ready to the cancellation.
+            let elected = tokio::select! {
+                biased;
+                () = stop.cancelled() => return Ok(()),
+                elected = self.campaign() => elected,
+            };
+            // Another thread can drop the caller during that poll. It can also begin a drain, which fails the campaign
+            // just before it cancels the token.
+            if stop.is_cancelled() || manager.has_reached(Phase::Draining) {
+                return Ok(());
+            }
+            let term = elected?.run(|lease| lead(&mut leader, lease, stop.child_token(), step_down_after));
+            if AssertUnwindSafe(term).catch_unwind().await.is_err() {
+                events::leader_panicked(&key, template);
+            }
+        }
+    }
+}
+
+/// Runs the user's function for one term. This future is the locked body, so it ends before the key is released.
+async fn lead(
+    leader: &mut Leader,
+    lease: Arc<LockGuard>,
+    step_down: CancellationToken,
+    step_down_after: Duration,
+) -> LeaderResult {
+    let _cancel_at_end = step_down.clone().drop_guard();
+    let timer = sleep(step_down_after);
+    let mut leading = leader(lease, step_down.clone());
+    tokio::select! {
+        // The timer comes first, so that a leader that wakes up late does not start one more step.
+        biased;
+        () = timer => step_down.cancel(),
+        result = &mut leading => return result,
+    }
+    leading.await
+}
+
+/// Cancels the candidate's token on drop, except in a forked child.
+struct StopOnDrop {
+    guard: Option<DropGuard>,
+    keeper: Keeper,
+}
+
+impl Drop for StopOnDrop {
+    fn drop(&mut self) {
+        if self.keeper.is_inherited() {
+            // Even dropping a token locks its mutex, which a thread of the parent may have held at the fork.
+            mem::forget(self.guard.take());
+        }
+    }
+}

@@ -1,0 +1,75 @@
+// The leader and both periodic jobs of `docs/jobs.md`, in that page's `run_jobs`. The file that includes this one
+// supplies `work`, which does the "step", the "job" or the "reminders".
+
+mod jobs {
+    use super::{interval::start as every_minute, leader::start as lead, nightly::start as run_schedule};
+
+    include!("short/run_jobs.rs");
+
+    pub(super) async fn start(locks: LockManager) -> Result<(), BoxError> {
+        run_jobs(locks).await
+    }
+}
+
+mod leader {
+    use std::future::{pending, ready};
+
+    include!("short/leader.rs");
+
+    fn load_position() -> impl Future<Output = io::Result<u64>> {
+        ready(Ok(0))
+    }
+
+    fn publish_batch(position: u64) -> impl Future<Output = io::Result<u64>> {
+        ready(Ok(position + 1))
+    }
+
+    async fn save_position(_position: u64, _token: Option<FencingToken>) -> io::Result<()> {
+        super::work("step").await;
+        Ok(())
+    }
+
+    async fn wait_for_work() {
+        pending::<()>().await;
+    }
+
+    pub(super) async fn start(locks: LockManager) -> Result<(), BoxError> {
+        lead(locks).await
+    }
+
+    /// Lengthens the recipe's timeouts, because a test holds up the step for as long as it takes to start a process.
+    mod tokio {
+        pub(super) mod time {
+            pub(crate) fn timeout<F: Future>(limit: std::time::Duration, request: F) -> ::tokio::time::Timeout<F> {
+                ::tokio::time::timeout(100 * limit, request)
+            }
+        }
+    }
+}
+
+mod nightly {
+    use crate::recipes::fake_chrono as chrono;
+
+    include!("short/nightly_job.rs");
+
+    async fn delete_old_rows(_due: DateTime<Utc>) -> Result<(), BoxError> {
+        super::work("job").await;
+        Ok(())
+    }
+
+    pub(super) async fn start() -> Result<(), BoxError> {
+        run_schedule().await
+    }
+}
+
+mod interval {
+    include!("short/interval_job.rs");
+
+    async fn send_due_emails() {
+        super::work("reminders").await;
+    }
+
+    pub(super) async fn start() {
+        every_minute().await;
+    }
+}
