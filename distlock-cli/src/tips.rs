@@ -1,12 +1,15 @@
 //! Tips for usage errors that clap's spelling suggestions cannot help with, such as the flags of `flock`.
 
+use std::ffi::OsString;
+
 use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
 
 const WAIT: &str = "to wait for the lock, use `distlock run KEY --wait DURATION -- COMMAND`";
 const TIMEOUT: &str =
     "use `--wait DURATION` to limit the wait for the lock, or `--max-hold DURATION` to limit the run time";
-const NO_WAIT: &str =
-    "`distlock run KEY -- COMMAND` does not wait unless you pass `--wait`, so leave this flag out";
+const SHELL: &str = "to run a string in a shell, use `distlock run KEY -- sh -c 'COMMAND'`";
+const RANGE: &str =
+    "a key has no byte ranges, so put the range into the key: `distlock run KEY:0-99 -- COMMAND`";
 const UNLOCK: &str = "`distlock run` releases its lock when the command exits; to force-unlock a key, use \
                       `distlock break KEY`, and to let a completed job run again, use `distlock forget KEY`";
 const ONCE_WITH_AND: &str = "a completion record belongs to one key, so nest two runs: `distlock run JOB --once \
@@ -20,26 +23,37 @@ const NOT_WITH_SHARED: [(&str, &str); 4] = [
     ("--at-least", "each reader has a separate lease, which ends with its command"),
 ];
 
-/// Replaces clap's suggestions with a tip, if there is one for this error.
-pub(crate) fn add(error: &mut Error) {
-    let Some(tip) = tip(error) else { return };
-    error.remove(ContextKind::SuggestedArg);
-    error.remove(ContextKind::SuggestedSubcommand);
-    error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+/// Replaces clap's suggestions with a tip, if there is one for this error. `args` is the whole command line.
+pub(crate) fn add(error: &mut Error, args: &[OsString]) {
+    if let Some(tip) = tip(error, args) {
+        error.remove(ContextKind::SuggestedArg);
+        error.remove(ContextKind::SuggestedSubcommand);
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    } else if error.kind() == ErrorKind::UnknownArgument && subcommand(error).as_deref() == Some("run") {
+        // clap suggests `-- -z` for an unknown `-z`, which would run that flag as the command.
+        error.remove(ContextKind::Suggested);
+    }
 }
 
-fn tip(error: &Error) -> Option<String> {
+/// Reads the subcommand from the usage line, which is the only part of the error that names it.
+fn subcommand(error: &Error) -> Option<String> {
+    let usage = error.get(ContextKind::Usage)?.to_string();
+    usage.split_whitespace().nth(2).filter(|word| word.starts_with(char::is_lowercase)).map(str::to_owned)
+}
+
+fn tip(error: &Error, args: &[OsString]) -> Option<String> {
     let context = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
     match error.kind() {
         ErrorKind::InvalidSubcommand => {
             for_subcommand(&context(ContextKind::InvalidSubcommand)).map(str::to_owned)
         }
         ErrorKind::UnknownArgument => {
-            // The usage line is the only part of the error that names the subcommand.
-            let usage = context(ContextKind::Usage);
-            let subcommand =
-                usage.split_whitespace().nth(2).filter(|word| word.starts_with(char::is_lowercase));
-            for_argument(subcommand, &context(ContextKind::InvalidArg))
+            let (subcommand, argument) = (subcommand(error), context(ContextKind::InvalidArg));
+            let tip_for = |argument: &String| for_argument(subcommand.as_deref(), argument);
+            let mut lines = vec![tip_for(&argument)?];
+            lines.extend(rest_of_cluster(&argument, args).iter().filter_map(tip_for));
+            // Aligns the lines after clap's `  tip: `.
+            Some(lines.join("\n       "))
         }
         ErrorKind::ArgumentConflict => {
             let flags = context(ContextKind::InvalidArg) + &context(ContextKind::PriorArg);
@@ -66,18 +80,48 @@ fn for_subcommand(name: &str) -> Option<&'static str> {
 fn for_argument(subcommand: Option<&str>, argument: &str) -> Option<String> {
     let tip = match (subcommand, argument) {
         (Some("run"), "--timeout") => TIMEOUT,
-        (Some("run") | None, "-w" | "--timeout") => WAIT,
-        (Some("run") | None, "-n" | "--nb" | "--nonblock" | "--nonblocking") => NO_WAIT,
+        (Some("run") | None, _) if argument.starts_with('-') => return for_flock_option(argument),
         (Some("wait"), "-w" | "--wait") => "to limit the wait, use `--timeout DURATION`",
         _ if is_unit(argument) => {
             return Some(format!("quote a duration that has a space, or remove the space: `30{argument}`"));
         }
-        (Some("run"), _) if !argument.starts_with('-') => {
+        (Some("run"), _) => {
             return Some(format!("put `--` before the command: `-- {argument}`"));
         }
         _ => return None,
     };
     Some(tip.to_owned())
+}
+
+/// Covers each option of util-linux's `flock` that `distlock run` lacks.
+fn for_flock_option(option: &str) -> Option<String> {
+    let leave_out = |reason| format!("`distlock run KEY -- COMMAND` {reason}, so leave `{option}` out");
+    Some(match option {
+        "-w" | "--timeout" => WAIT.to_owned(),
+        "-c" | "--command" => SHELL.to_owned(),
+        "-u" | "--unlock" => UNLOCK.to_owned(),
+        "--start" | "--length" => RANGE.to_owned(),
+        "-V" | "--version" => "to print the version, use `distlock --version`".to_owned(),
+        "-n" | "--nb" | "--nonblock" | "--nonblocking" => leave_out("does not wait unless you pass `--wait`"),
+        "-x" | "-e" | "--exclusive" => leave_out("takes an exclusive lock unless you pass `--shared`"),
+        "-o" | "--close" => leave_out("releases its lock even if the command leaves a daemon behind"),
+        "-F" | "--no-fork" => leave_out("must keep running to renew the lease, and forwards signals"),
+        "--fcntl" => leave_out("locks a key instead of a file"),
+        "--verbose" => leave_out("already reports why it did not get the lock"),
+        _ => return None,
+    })
+}
+
+/// Returns the options that follow `unknown` in a cluster such as `-xn`, because clap only reports the first.
+fn rest_of_cluster(unknown: &str, args: &[OsString]) -> Vec<String> {
+    let Some(Ok(first)) = unknown.strip_prefix('-').map(str::parse::<char>) else { return Vec::new() };
+    // `-s` is the only known flag that can come earlier in a cluster.
+    let mut clusters =
+        args.iter().filter_map(|arg| Some(arg.to_str()?.strip_prefix('-')?.trim_start_matches('s')));
+    let cluster = clusters.find(|cluster| cluster.starts_with(first)).unwrap_or_default();
+    // These three take the rest of the cluster as their value.
+    let options = cluster.split_inclusive(['w', 'c', 'E']).next().unwrap_or_default();
+    options.chars().skip(1).map(|letter| format!("-{letter}")).collect()
 }
 
 /// Returns `true` for the second word of an unquoted duration, as in `--ttl 30 seconds`.

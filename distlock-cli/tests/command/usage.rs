@@ -82,6 +82,17 @@ async fn the_flags_and_subcommands_of_other_tools_get_one_tip() {
         ("-w 5 k true", "`distlock run KEY --wait DURATION"),
         ("run -n k -- true", "does not wait unless"),
         ("run k --nonblock -- true", "does not wait unless"),
+        ("run k -c true", "-- sh -c 'COMMAND'"),
+        ("run k --command=true", "-- sh -c 'COMMAND'"),
+        ("run -u k", "`distlock break KEY`"),
+        ("run --unlock k", "`distlock break KEY`"),
+        ("run --start 0 k -- true", "put the range into the key"),
+        ("run --length=100 k -- true", "put the range into the key"),
+        ("run -V", "`distlock --version`"),
+        ("run --version", "`distlock --version`"),
+        ("run -xw5 k -- true", "--wait DURATION"),
+        ("run k -nc true", "-- sh -c 'COMMAND'"),
+        ("run --fence k -- true", "'--fenced'"),
         ("wait k --wait 5", "`--timeout DURATION`"),
         ("unlock k", "`distlock break KEY`"),
         ("release k", "`distlock break KEY`"),
@@ -96,6 +107,44 @@ async fn the_flags_and_subcommands_of_other_tools_get_one_tip() {
             outcome.stderr
         );
         assert!(outcome.stderr.contains(tip), "{line}: {}", outcome.stderr);
+    }
+}
+
+#[tokio::test]
+async fn the_tip_names_each_flag_of_flock_that_can_be_left_out() {
+    let alone =
+        ["-x", "-e", "--exclusive", "-n", "--nb", "-o", "--close", "-F", "--no-fork", "--fcntl", "--verbose"];
+    let clusters =
+        [("-xn", "-x -n"), ("-nx", "-n -x"), ("-sno", "-n -o"), ("-enE0", "-e -n"), ("-xcecho", "-x")];
+    for (argument, expected) in alone.map(|flag| (flag, flag)).into_iter().chain(clusters) {
+        for arguments in [["run", argument, "k", "--", "true"], ["run", "k", argument, "--", "true"]] {
+            let outcome = outcome(&mut distlock(&arguments)).await;
+            let flags: Vec<_> = outcome
+                .stderr
+                .split("so leave `")
+                .skip(1)
+                .filter_map(|rest| rest.split('`').next())
+                .collect();
+            assert_eq!((outcome.status, &*flags.join(" ")), (64, expected), "{}", outcome.stderr);
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_command_in_the_tip_for_a_shell_string_works() {
+    let error = outcome(&mut distlock(&["run", "k", "-c", "echo a && echo b"])).await.stderr;
+    let words = error.split('`').nth(1).unwrap().split(' ').skip(1);
+    let arguments: Vec<_> =
+        words.map(|word| if word == "'COMMAND'" { "echo a && echo b" } else { word }).collect();
+    let outcome = outcome(&mut distlock_at("memory://", &arguments)).await;
+    assert_eq!((outcome.status, &*outcome.stdout), (0, "a\nb\n"), "{}", outcome.stderr);
+}
+
+#[tokio::test]
+async fn an_unknown_flag_is_not_suggested_as_the_command() {
+    for flag in ["-z", "--zzz"] {
+        let outcome = outcome(&mut distlock(&["run", "k", flag, "--", "true"])).await;
+        assert!(outcome.status == 64 && !outcome.stderr.contains("tip:"), "{}", outcome.stderr);
     }
 }
 
