@@ -1,4 +1,5 @@
-//! The password in a connection string never becomes part of a host. No test connects, so none resolves a name.
+//! The password in a connection string never becomes part of a host, and a URL in place of a port is recognised. No test
+//! connects, so none resolves a name.
 
 use distlock::{ClusterStore, LockError, LockManager, RedisStore, store::PostgresStore};
 
@@ -89,5 +90,52 @@ fn passwords_and_paths_may_contain_both_signs() {
         "postgres:///shop?host=/run/a=b;c",
     ] {
         build(url).unwrap_or_else(|error| panic!("{url}: {error}"));
+    }
+}
+
+#[test]
+fn the_port_variable_of_a_kubernetes_service_is_named_as_the_cause() {
+    let expand = |url: &str| url.replace("$PORT", "tcp://10.0.0.1:6379");
+    let build = |url| LockManager::builder().url(expand(url)).build();
+    let redis_errors = [
+        build("redis://host:$PORT").err(),
+        build("rediss://me:hunter2@host:$PORT/2?ttl=5s").err(),
+        build("redis://:hun@ter2@[::1]:$PORT").err(),
+        build("redis-sentinel://:hunter2@a:26379,b:$PORT/orders").err(),
+        build("redis-cluster://a:$PORT,b:$PORT").err(),
+        build("redlock://a:$PORT,b,c").err(),
+        RedisStore::open(&expand("redis://:hunter2@host:$PORT")).err(),
+        ClusterStore::open([&*expand("redis://:hunter2@host:$PORT")]).err(),
+    ];
+    let postgres_errors = [
+        build("postgres://me:hunter2@host:$PORT/shop").err(),
+        build("postgres://a:5432,[::1]:$PORT/shop?password=hunter2").err(),
+        build("postgres://me:hunter2@host/shop?port=$PORT").err(),
+        PostgresStore::open(&expand("postgres://me:hunter2@host:$PORT")).err(),
+    ];
+    for (errors, remedy) in
+        [(&redis_errors[..], "`REDIS_SERVICE_PORT`"), (&postgres_errors, "`POSTGRES_SERVICE_PORT`")]
+    {
+        for error in errors {
+            let text = format!("{error:?}");
+            assert!(text.contains("Kubernetes") && text.contains(remedy), "{text}");
+            assert!(["IPv6", "hun", "ter2"].iter().all(|part| !text.contains(part)), "{text}");
+        }
+    }
+    for url in [
+        "redis://me:tcp:@host",
+        "redis://tcp:6379",
+        "redis://host?owner=web:$PORT",
+        "postgres://me:tcp:@host/shop",
+    ] {
+        build(url).unwrap();
+    }
+    for (url, advice) in [
+        ("redis://::1:6379", "IPv6"),
+        ("redis://me:$PORT@host", "`%2F`"),
+        ("postgres://me:$PORT@host", "`%2F`"),
+    ] {
+        let text = build(url).unwrap_err().to_string();
+        assert!(text.contains(advice) && !text.contains("tcp"), "{text}");
     }
 }

@@ -1,4 +1,4 @@
-//! Keeps the fields of a connection string out of host names.
+//! Keeps the fields of a connection string out of host names, and recognises a URL in place of a port.
 //!
 //! In `host,password=secret` or `host;password=secret`, a URL parser takes the password for part of a host. A host is
 //! sent to the DNS resolver and shown in errors, so such a host is rejected without being shown.
@@ -10,6 +10,18 @@ pub(in crate::store) fn check(host: &str) -> Result<(), String> {
         return Err("a host contains `=` or `;`, as in a connection string; write a URL of the form \
                     `scheme://user:password@host:port?name=value` instead"
             .to_owned());
+    }
+    Ok(())
+}
+
+/// Fails if a port starts like `tcp://10.0.0.1:6379`. Kubernetes puts that into `<NAME>_PORT` for each Service, and
+/// `example` is the usual `<NAME>` for this store. A URL parser ends the port at the first `/`.
+pub(in crate::store) fn reject_kubernetes_port(port: &str, example: &str) -> Result<(), String> {
+    if port == "tcp:" || port.starts_with("tcp://") {
+        return Err(format!(
+            "the port is a `tcp://` address instead of a number; Kubernetes sets a variable such as \
+             `{example}_PORT` to that address for each Service, so use `{example}_SERVICE_PORT`, or write the number"
+        ));
     }
     Ok(())
 }

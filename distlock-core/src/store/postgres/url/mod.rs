@@ -198,6 +198,10 @@ fn hosts(keywords: &Keywords) -> Result<Vec<Host>, String> {
         host::check(name)
             .map_err(|why| if keywords.is_in_url("host") { why } else { format!("invalid PGHOST: {why}") })?;
     }
+    for port in &ports {
+        host::reject_kubernetes_port(port, "POSTGRES")
+            .map_err(|why| if keywords.is_in_url("port") { why } else { format!("invalid PGPORT: {why}") })?;
+    }
     let count = names.len().max(addresses.len());
     let fits = |list: &[&str]| list.len() == count || list == [""];
     if !fits(&names) || !fits(&addresses) || (ports.len() != count && ports.len() != 1) {

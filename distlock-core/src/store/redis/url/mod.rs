@@ -133,6 +133,7 @@ fn check_hosts(rest: &str) -> Result<(), String> {
     }
     let hosts = hosts.rsplit('@').next().unwrap_or_default();
     host::check(hosts)?;
+    check_last_port(rest)?;
     let has_colons = |host: &str| host.rsplit(']').next().unwrap_or_default().matches(':').count() > 1;
     if hosts.split(',').any(has_colons) {
         return Err("a host in the URL contains more than one `:`; put an IPv6 address in brackets, as in \
@@ -140,4 +141,11 @@ fn check_hosts(rest: &str) -> Result<(), String> {
             .to_owned());
     }
     Ok(())
+}
+
+/// Checks the part after `://` for a URL in place of a port. Its `/` ends the list of hosts, so that port is the last.
+fn check_last_port(rest: &str) -> Result<(), String> {
+    let hosts = rest.split(['/', '?']).next().unwrap_or_default();
+    let last = hosts.rsplit(['@', ',', ']']).next().unwrap_or_default();
+    last.split_once(':').map_or(Ok(()), |(_, port)| host::reject_kubernetes_port(port, "REDIS"))
 }

@@ -4,7 +4,7 @@
 //! apply is therefore a warning here, although it is an error in `connect`.
 
 use super::{
-    Kind, Scheme,
+    Kind, Scheme, check_last_port,
     parameters::{Parameters, applies, is_ignored, may_show_names},
 };
 use crate::{
@@ -72,6 +72,7 @@ fn seeds<'a>(urls: impl IntoIterator<Item = &'a str>) -> Result<(Vec<Endpoint>, 
 
 fn parse(url: &str, kind: Kind) -> Result<(Endpoint, Overrides), LockError> {
     host::reject_azure_string(url).map_err(LockError::config)?;
+    check_last_port(url.split_once("://").unwrap_or_default().1).map_err(LockError::config)?;
     let endpoint = Endpoint::from_url(url)?;
     host::check(endpoint.host_name()).map_err(LockError::config)?;
     let url = url.split('#').next().unwrap_or_default().trim();
