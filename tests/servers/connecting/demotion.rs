@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use distlock::{LockError, LockManager, StoreErrorKind};
+use distlock::{LockError, LockGuard, LockManager, StoreErrorKind};
 use futures_util::future::try_join_all;
 use test_support::{Proxy, RedisServer, eventually};
 
@@ -82,8 +82,11 @@ async fn concurrent_first_calls_share_one_new_connection() {
     let mut deployment = Deployment::start().await;
     let locks = connect(&deployment.balancer.url()).await;
     deployment.fail_over().await;
-    try_join_all((0..200).map(|key| locks.lock(key.to_string()).renew(false).run(async {}))).await.unwrap();
+    let guards =
+        try_join_all((0..200).map(|key| locks.lock(key.to_string()).renew(false).acquire())).await.unwrap();
+    // Count first: if a release stalls for a second, the background thread takes it over on another connection.
     assert_eq!(deployment.balancer.accepted(), 2);
+    try_join_all(guards.into_iter().map(LockGuard::release)).await.unwrap();
 }
 
 #[tokio::test]
