@@ -44,6 +44,11 @@ async fn a_leader_that_is_shut_down_hands_over_without_waiting_for_the_ttl() {
         assert_eq!(standby.count("scheduled job"), 0);
         let output = leader.terminate().await;
         assert!(output.contains("stepping down after job"), "{output}");
+        assert_eq!(
+            output.matches("sending job").count(),
+            output.matches("scheduled job").count(),
+            "{output}"
+        );
         assert!(output.contains("leader term ended") && !output.contains("lock lost"), "{output}");
         standby.wait_for("scheduled job").await;
         leader = standby;
