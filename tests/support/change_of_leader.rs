@@ -1,6 +1,6 @@
 //! Two changes of leader through `Election::run`, for any store.
 
-use std::{io, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
 use distlock::LockManager;
 use test_support::in_time;
@@ -16,35 +16,32 @@ pub(crate) async fn change_leaders(one: &LockManager, two: &LockManager) {
         // No change of leader can be due to an expiry.
         tokio::spawn(locks.lock("relay").ttl(30 * TIMEOUT).election().run(move |lease, stop| {
             let (finish_step, step) = oneshot::channel::<()>();
-            started.send((name, lease, stop, finish_step)).unwrap();
+            // A clone of the guard would keep the key by itself.
+            started.send((name, lease.fencing_token(), Arc::downgrade(&lease), stop, finish_step)).unwrap();
             async { step.await.map_err(io::Error::other) }
         }))
     };
     let dropped = campaign(one, "one");
-    let (_, lease, stop, finish_step) = in_time(TIMEOUT, terms.recv()).await.unwrap();
+    let (_, first_token, lease, stop, finish_step) = in_time(TIMEOUT, terms.recv()).await.unwrap();
     let drained = campaign(two, "two");
     dropped.abort();
     in_time(TIMEOUT, stop.cancelled()).await;
-    lease.renew().await.unwrap();
-    let first_token = lease.fencing_token();
-    drop(lease);
+    lease.upgrade().expect("the term continues").renew().await.unwrap();
     assert!(terms.is_empty(), "two leaders at once");
     finish_step.send(()).expect("the step was not cancelled");
 
-    let (name, lease, stop, finish_step) = in_time(TIMEOUT, terms.recv()).await.unwrap();
-    let second_token = lease.fencing_token();
+    let (name, second_token, lease, stop, finish_step) = in_time(TIMEOUT, terms.recv()).await.unwrap();
     assert!(name == "two" && second_token > first_token);
     let _restarted = campaign(one, "restarted");
     tokio::join!(two.drain(30 * TIMEOUT), async {
         in_time(TIMEOUT, stop.cancelled()).await;
-        lease.renew().await.unwrap();
-        drop(lease);
+        lease.upgrade().expect("the term continues").renew().await.unwrap();
         assert!(terms.is_empty() && !drained.is_finished());
         finish_step.send(()).expect("the step was not cancelled");
     });
     in_time(TIMEOUT, drained).await.unwrap().unwrap();
 
-    let (name, lease, _, _finish_step) = in_time(TIMEOUT, terms.recv()).await.unwrap();
-    assert!(name == "restarted" && lease.fencing_token() > second_token);
+    let (name, third_token, _, _, _finish_step) = in_time(TIMEOUT, terms.recv()).await.unwrap();
+    assert!(name == "restarted" && third_token > second_token);
     one.shutdown().await;
 }

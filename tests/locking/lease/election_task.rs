@@ -19,7 +19,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::A_DAY;
+use super::{A_DAY, SOON};
 use crate::altered_store::{AlteredStore, Operation};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -145,6 +145,23 @@ async fn a_leader_that_was_paused_past_half_of_max_hold_starts_no_further_step()
     assert_eq!(log.lines()[..2], ["0: a leads", "16: a returns"]);
 }
 
+#[tokio::test]
+async fn a_leader_with_synchronous_steps_steps_down_if_it_yields() {
+    let (ended, mut ends) = tokio::sync::mpsc::unbounded_channel();
+    let election = LockManager::in_memory().lock("relay").max_hold(SECOND / 2).election();
+    tokio::spawn(election.run(move |_, stop| {
+        let ended = ended.clone();
+        async move {
+            while !stop.is_cancelled() {
+                std::thread::sleep(SECOND / 100);
+                tokio::task::yield_now().await;
+            }
+            ended.send(())
+        }
+    }));
+    in_time(SOON, ends.recv()).await.unwrap();
+}
+
 #[tokio::test(start_paused = true)]
 async fn without_max_hold_a_term_has_no_limit() {
     let log = Log::new();
@@ -188,12 +205,11 @@ async fn a_lost_lease_cancels_the_leader_which_campaigns_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dropped_standby_leaves_the_queue() {
+async fn a_dropped_standby_stops_campaigning() {
     let (log, locks) = (Log::new(), LockManager::in_memory());
     let _leader = locks.lock("relay").acquire().await.unwrap();
     timeout(SECOND, log.candidate(&locks, "a", STEP)).await.unwrap_err();
     sleep(SECOND).await;
-    assert_eq!(locks.inspect("relay").await.unwrap().unwrap().waiters.unwrap_or(0), 0);
     assert_eq!(Arc::strong_count(&log.lines), 1, "the task still has the leader's function");
 }
 

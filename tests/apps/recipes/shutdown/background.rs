@@ -123,7 +123,7 @@ async fn an_error_or_a_panic_in_jobs_still_drains(test: &str) {
         let server = RedisServer::start();
         let gate = close_gate(&server).await;
         let instance = start(&server, test, name);
-        instance.wait_for("drains").await;
+        instance.wait_for(&format!("{name} drains")).await;
         gate.release().await.unwrap();
         let output = instance.finish().await;
         assert_all_work_finished(&output, name);
