@@ -135,7 +135,8 @@ impl LockRequest {
 /// # Limiting a term
 /// Set [`max_hold`](LockRequest::max_hold) so that a hung leader is eventually replaced. Reaching the limit
 /// is not logged or counted as a lost lock. The limit would also cancel a healthy leader in the middle of its work,
-/// so `run` signals the leader to return after half of that time. With `campaign`, end each term early yourself.
+/// so `run` signals the leader to return after half of that time. With `campaign`, send such a signal yourself.
+/// Do not wrap [`Term::run`] in a timeout, which would cancel the work too.
 ///
 /// A leader can overrun the limit if it blocks its thread, or if a spawned task keeps the guard. If the lease
 /// expires in the meantime, another leader may start. The lock is then reported as lost, with
@@ -197,16 +198,17 @@ impl Election {
 
     /// Takes part in the election, and calls `leader` at the start of each of this candidate's terms.
     ///
-    /// `leader` gets the lock's guard and a token. It should work in short *steps*, and return when the token is
-    /// cancelled. The key stays locked until then, so the next leader does not repeat an unfinished step. The token
-    /// is cancelled:
+    /// `leader` gets the lock's guard and a [`CancellationToken`]. It should work in short *steps*, and return when that
+    /// token is cancelled. The key stays locked until it returns, so the next leader does not repeat an unfinished
+    /// step. The token is cancelled:
     ///
     /// - when this method's future is dropped;
     /// - when a [drain](crate::LockManager::drain) begins;
     /// - after half of [`max_hold`](LockRequest::max_hold), if you have set that limit.
     ///
     /// `leader` itself is cancelled at its next await if the lease is lost, at the full `max_hold`, on
-    /// [`shutdown`](crate::LockManager::shutdown), and at the end of the drain's grace period.
+    /// [`shutdown`](crate::LockManager::shutdown), and at the end of the drain's grace period. A loop that never
+    /// yields to the runtime notices neither a lost lease nor any part of `max_hold`.
     ///
     /// A return, an error or a panic only ends the term, and the candidate [backs off and campaigns](Self::campaign)
     /// again. An error is logged at WARN level, and a panic at ERROR level.
@@ -216,14 +218,19 @@ impl Election {
     ///
     /// # Tasks
     /// The election runs in a separate task, which starts at the first poll. Like a function with `detach`, that
-    /// task inherits the caller's tracing span, [`with_manager`](crate::with_manager) and call chain.
+    /// task inherits the caller's tracing span, [`with_manager`](crate::with_manager) and call chain. So under a lock on
+    /// the same key, this method fails with [`LockError::Reentrant`].
     ///
     /// `leader` must await the tasks that it spawns. The token is also cancelled when the term ends, before the key
     /// is released, but the release does not wait for tasks that watch the token. Only a clone of the
     /// `Arc<LockGuard>` delays the release.
     ///
     /// # Errors
-    /// The same as [`campaign`](Self::campaign), except that a drain or a shutdown of the manager is no error.
+    /// The same as [`campaign`](Self::campaign), except that a drain or a shutdown of the manager is not an error.
+    /// If the future outlives the runtime that first polled it, it fails with [`StoreErrorKind::ShutDown`].
+    ///
+    /// # Panics
+    /// If a custom store panics during a campaign, the panic is propagated.
     ///
     /// # Cancel safety
     /// Dropping the future cancels the token, and the candidate starts no further term. A running `leader`

@@ -1,4 +1,4 @@
-use std::{error::Error, panic::AssertUnwindSafe, time::Duration};
+use std::{error::Error, future::Future, panic::AssertUnwindSafe, time::Duration};
 
 use distlock::LockManager;
 use futures_util::FutureExt;
