@@ -4,6 +4,7 @@ mod actix;
 mod axum;
 mod disconnects;
 mod examples;
+mod extractors;
 mod idempotency;
 mod layer;
 mod readme;
