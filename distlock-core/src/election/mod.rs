@@ -206,12 +206,15 @@ impl Election {
     /// - when a [drain](crate::LockManager::drain) begins;
     /// - after half of [`max_hold`](LockRequest::max_hold), if you have set that limit.
     ///
+    /// To resign, cancel the token yourself. That only affects the current term: the candidate campaigns again when
+    /// `leader` has returned, and each term gets a new token.
+    ///
     /// `leader` itself is cancelled at its next await if the lease is lost, at the full `max_hold`, on
     /// [`shutdown`](crate::LockManager::shutdown), and at the end of the drain's grace period. A loop that never
     /// yields to the runtime notices neither a lost lease nor any part of `max_hold`.
     ///
     /// A return, an error or a panic only ends the term, and the candidate [backs off and campaigns](Self::campaign)
-    /// again. An error is logged at WARN level, and a panic at ERROR level.
+    /// again. An error or a cancellation at `max_hold` is logged at WARN level, and a panic at ERROR level.
     ///
     /// This method returns `Ok(())` once a drain or a shutdown has begun, and this candidate's term has ended.
     /// Other work and releases may still be in progress then, so await `drain` before the program exits.
@@ -223,7 +226,11 @@ impl Election {
     ///
     /// `leader` must await the tasks that it spawns. The token is also cancelled when the term ends, before the key
     /// is released, but the release does not wait for tasks that watch the token. Only a clone of the
-    /// `Arc<LockGuard>` delays the release.
+    /// `Arc<LockGuard>` delays the release, so give a blocking task a clone.
+    ///
+    /// Do not store a clone in shared state, because nobody can lead while it keeps the key. If a clone still keeps the
+    /// key 5 s after its term, a warning is logged. "Leader election" in `distlock::guide::jobs` shows how a handler
+    /// checks whether this instance leads.
     ///
     /// # Errors
     /// The same as [`campaign`](Self::campaign), except that a drain or a shutdown of the manager is not an error.

@@ -10,7 +10,7 @@ use std::{
     error::Error,
     mem,
     panic::{AssertUnwindSafe, resume_unwind},
-    sync::Arc,
+    sync::{Arc, Weak},
     time::Duration,
 };
 
@@ -18,7 +18,7 @@ use futures_util::{FutureExt, future::BoxFuture};
 use tokio::time::sleep;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::Election;
+use super::{Election, TermEnd};
 use crate::{
     engine::{keeper::Keeper, state::Phase},
     guard::{LockGuard, inherit_context},
@@ -29,6 +29,10 @@ use crate::{
     },
     util::sys,
 };
+
+/// How long a clone of the guard may keep the key after its term without a warning. An aborted task or a short blocking
+/// call drops its clone just after the term, which is no mistake.
+const CLONE_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// The user's function.
 pub(super) type Leader =
@@ -81,9 +85,18 @@ impl Election {
             if stop.is_cancelled() || manager.has_reached(Phase::Draining) {
                 return Ok(());
             }
-            let term = elected?.run(|lease| lead(&mut leader, lease, stop.child_token(), step_down_after));
-            if AssertUnwindSafe(term).catch_unwind().await.is_err() {
-                events::leader_panicked(&key, template);
+            let term = elected?;
+            let guard = Arc::downgrade(&term.guard);
+            let leading = term.run(|lease| lead(&mut leader, lease, stop.child_token(), step_down_after));
+            match AssertUnwindSafe(leading).catch_unwind().await {
+                // Unlike a user of `campaign`, this leader was signalled to return, so `max_hold` is no planned end.
+                Ok(TermEnd::MaxHold) => events::leader_overran(&key, template),
+                Ok(_) => {}
+                Err(_) => events::leader_panicked(&key, template),
+            }
+            if guard.strong_count() > 0 {
+                // A separate task delays neither the next campaign nor this loop's return, and still warns during a drain.
+                drop(sys::spawn_here(inherit_context(warn_if_guard_is_kept(guard, template))));
             }
         }
     }
@@ -106,6 +119,15 @@ async fn lead(
         result = &mut leading => return result,
     }
     leading.await
+}
+
+/// Warns if a clone of the guard keeps the key after its term, because nobody can lead meanwhile. The key must stay
+/// locked, because the clone may protect a blocking task.
+async fn warn_if_guard_is_kept(guard: Weak<LockGuard>, template: &'static str) {
+    sleep(CLONE_GRACE_PERIOD).await;
+    if let Some(guard) = guard.upgrade().filter(|guard| guard.is_held()) {
+        events::leader_guard_kept(guard.key(), template);
+    }
 }
 
 /// Cancels the candidate's token on drop, except in a forked child.

@@ -8,6 +8,7 @@ mod dropped;
 mod file;
 mod health;
 mod idempotency;
+mod leader_mistakes;
 mod leaders;
 mod memory;
 mod opened_stores;

@@ -2,10 +2,11 @@
 
 const PAGE: &str = include_str!("../../../docs/monitoring.md");
 /// The files with the tests that produce events.
-const TESTS: [&str; 12] = [
+const TESTS: [&str; 13] = [
     include_str!("dropped.rs"),
     include_str!("file.rs"),
     include_str!("idempotency.rs"),
+    include_str!("leader_mistakes.rs"),
     include_str!("leaders.rs"),
     include_str!("memory.rs"),
     include_str!("opened_stores.rs"),

@@ -46,6 +46,26 @@ fn held_and_waiting_follow_guards_and_calls_that_are_dropped() {
 }
 
 #[test]
+fn only_the_leader_counts_as_held() {
+    with_exporter(async |read| {
+        let locks = LockManager::in_memory();
+        // All candidates share this exporter, so their templates stand in for the label of each instance.
+        let [first, _second] = ["first", "second"].map(|template| {
+            tokio::spawn(locks.lock("relay").template(template).election().run(async |_, stop| {
+                stop.cancelled().await;
+                std::io::Result::Ok(())
+            }))
+        });
+        let held = |template| read(&format!("distlock_held{{template=\"{template}\"}}")).unwrap_or(0.0);
+        sleep(SECOND).await;
+        assert_eq!((held("first"), held("second")), (1.0, 0.0));
+        first.abort();
+        sleep(SECOND).await;
+        assert_eq!((held("first"), held("second")), (0.0, 1.0));
+    });
+}
+
+#[test]
 fn a_panic_ends_what_is_held() {
     with_exporter(async |read| {
         let locks = LockManager::in_memory();
