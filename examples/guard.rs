@@ -40,5 +40,8 @@ async fn main() -> Result<(), LockError> {
     // Dropping the guard would release the lock in the background. `release` waits until the key is free.
     guard.release().await?;
     println!("released: {}", locks.lock("report:7").try_acquire().await?.is_some());
+
+    // That last guard was dropped. Without `shutdown`, the process could exit before the key is released.
+    locks.shutdown().await;
     Ok(())
 }

@@ -83,6 +83,19 @@ fn guard_releases_its_lock() {
     assert!(success && text.contains("released: true"), "{text}{errors}");
 }
 
+#[tokio::test]
+#[ignore = "needs Redis; ./test.sh runs the tests with servers"]
+async fn guard_leaves_no_key_on_the_server() {
+    let server = RedisServer::start();
+    // Without `shutdown`, the last release races with the exit, so one run would often pass.
+    for _ in 0..10 {
+        let (success, text, errors) =
+            run(example("guard").env("DISTLOCK_URL", server.url_with_long_timeouts()));
+        assert!(success, "{text}{errors}");
+        assert!(!server.has("lock:report:7").await);
+    }
+}
+
 #[test]
 #[ignore = "needs Redis; ./test.sh runs the tests with servers"]
 fn transfer_loses_no_cent_in_either_direction() {
