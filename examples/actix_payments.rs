@@ -80,6 +80,8 @@ async fn pay(
     // The customer is part of the lock key, so that one customer cannot get another's receipt.
     let key = distlock::key!("payment:{customer}:{key}");
     let lock = shop.locks.lock(&key).template("payment:{customer}:{key}").wait(Duration::from_secs(10));
+    // A disconnect cannot cancel the task below, so a hung provider would otherwise keep the key forever.
+    let lock = lock.max_hold(Duration::from_secs(60));
     // With the fingerprint, the same key with a different payment gets 422.
     let charged =
         lock.once(DAY).replay().fingerprint(&*payment).run_once(charge(key, payment.cents, shop.work));
