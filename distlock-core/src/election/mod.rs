@@ -302,8 +302,8 @@ impl Election {
     /// - [`LockError::Reentrant`], [`InvalidKey`](LockError::InvalidKey),
     ///   [`InvalidDuration`](LockError::InvalidDuration) or [`Config`](LockError::Config), in the same cases
     ///   as [`acquire`](LockRequest::acquire).
-    /// - [`LockError::Config`] if the request uses `lock_all`, `once`, `permits`, `at_least`, `renew(false)`,
-    ///   `fair(false)`, [`OnLost::Finish`](crate::OnLost::Finish) or
+    /// - [`LockError::Config`] if the request uses `lock_all`, `once`, `permits`, `shared`, `at_least`,
+    ///   `renew(false)`, `fair(false)`, [`OnLost::Finish`](crate::OnLost::Finish) or
     ///   [`Release::Background`](crate::Release::Background).
     ///
     /// # Cancel safety
