@@ -8,8 +8,7 @@ const WAIT: &str = "to wait for the lock, use `distlock run KEY --wait DURATION 
 const TIMEOUT: &str =
     "use `--wait DURATION` to limit the wait for the lock, or `--max-hold DURATION` to limit the run time";
 const SHELL: &str = "to run a string in a shell, use `distlock run KEY -- sh -c 'COMMAND'`";
-const RANGE: &str =
-    "a key has no byte ranges, so put the range into the key: `distlock run KEY:0-99 -- COMMAND`";
+const URL: &str = "to specify the store, use `--url URL`";
 const UNLOCK: &str = "`distlock run` releases its lock when the command exits; to force-unlock a key, use \
                       `distlock break KEY`, and to let a completed job run again, use `distlock forget KEY`";
 const ONCE_WITH_AND: &str = "a completion record belongs to one key, so nest two runs: `distlock run JOB --once \
@@ -49,6 +48,9 @@ fn tip(error: &Error, args: &[OsString]) -> Option<String> {
         }
         ErrorKind::UnknownArgument => {
             let (subcommand, argument) = (subcommand(error), context(ContextKind::InvalidArg));
+            if argument == "-u" && has_url_after_u(args) {
+                return Some(URL.to_owned());
+            }
             let tip_for = |argument: &String| for_argument(subcommand.as_deref(), argument);
             let mut lines = vec![tip_for(&argument)?];
             lines.extend(rest_of_cluster(&argument, args).iter().filter_map(tip_for));
@@ -99,17 +101,28 @@ fn for_flock_option(option: &str) -> Option<String> {
     Some(match option {
         "-w" | "--timeout" => WAIT.to_owned(),
         "-c" | "--command" => SHELL.to_owned(),
-        "-u" | "--unlock" => UNLOCK.to_owned(),
-        "--start" | "--length" => RANGE.to_owned(),
+        // This can still be redis-cli's `-u`, with a URL that lacks `://`.
+        "-u" => format!("{URL}; {UNLOCK}"),
+        "--unlock" => UNLOCK.to_owned(),
         "-V" | "--version" => "to print the version, use `distlock --version`".to_owned(),
         "-n" | "--nb" | "--nonblock" | "--nonblocking" => leave_out("does not wait unless you pass `--wait`"),
-        "-x" | "-e" | "--exclusive" => leave_out("takes an exclusive lock unless you pass `--shared`"),
+        "-x" | "-e" | "--exclusive" => format!(
+            "{}; unlike flock, it only waits for the lock if you pass `--wait DURATION`",
+            leave_out("takes an exclusive lock unless you pass `--shared`")
+        ),
         "-o" | "--close" => leave_out("releases its lock even if the command leaves a daemon behind"),
         "-F" | "--no-fork" => leave_out("must keep running to renew the lease, and forwards signals"),
         "--fcntl" => leave_out("locks a key instead of a file"),
+        // A separate key for each range would let overlapping ranges run together.
+        "--start" | "--length" => leave_out("locks a whole key, which has no byte ranges"),
         "--verbose" => leave_out("already reports why it did not get the lock"),
         _ => return None,
     })
+}
+
+/// Returns `true` for redis-cli's `-u URL`. In flock, `-u` unlocks.
+fn has_url_after_u(args: &[OsString]) -> bool {
+    args.windows(2).any(|pair| pair[0] == "-u" && pair[1].to_string_lossy().contains("://"))
 }
 
 /// Returns the options that follow `unknown` in a cluster such as `-xn`, because clap only reports the first.

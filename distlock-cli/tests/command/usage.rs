@@ -86,8 +86,10 @@ async fn the_flags_and_subcommands_of_other_tools_get_one_tip() {
         ("run k --command=true", "-- sh -c 'COMMAND'"),
         ("run -u k", "`distlock break KEY`"),
         ("run --unlock k", "`distlock break KEY`"),
-        ("run --start 0 k -- true", "put the range into the key"),
-        ("run --length=100 k -- true", "put the range into the key"),
+        ("run -u localhost:6379 k -- true", "`--url URL`"),
+        ("run -x k -- true", "unlike flock, it only waits for the lock if you pass `--wait DURATION`"),
+        ("run --start 0 k -- true", "has no byte ranges, so leave `--start` out"),
+        ("run --length=100 k -- true", "has no byte ranges, so leave `--length` out"),
         ("run -V", "`distlock --version`"),
         ("run --version", "`distlock --version`"),
         ("run -xw5 k -- true", "--wait DURATION"),
@@ -107,6 +109,20 @@ async fn the_flags_and_subcommands_of_other_tools_get_one_tip() {
             outcome.stderr
         );
         assert!(outcome.stderr.contains(tip), "{line}: {}", outcome.stderr);
+    }
+}
+
+#[tokio::test]
+async fn a_url_after_the_u_flag_of_redis_cli_gets_a_tip_that_works() {
+    for line in
+        ["-u memory:// ls", "ls -u memory://", "run -u memory:// k -- true", "run k -u memory:// -- true"]
+    {
+        let error = outcome(&mut distlock(&line.split(' ').collect::<Vec<_>>())).await.stderr;
+        let tips: Vec<_> = error.lines().filter_map(|line| line.trim().strip_prefix("tip: ")).collect();
+        assert_eq!(tips, ["to specify the store, use `--url URL`"], "{line}: {error}");
+        let corrected = line.replace("-u", "--url");
+        let outcome = outcome(&mut distlock(&corrected.split(' ').collect::<Vec<_>>())).await;
+        assert_eq!(outcome.status, 0, "{corrected}: {}", outcome.stderr);
     }
 }
 
