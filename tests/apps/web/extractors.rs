@@ -12,7 +12,7 @@ use axum::{
 use distlock::{LockManager, distributed_lock};
 use futures_util::future::{LocalBoxFuture, join_all};
 use sqlx::{PgPool, Postgres, pool::PoolConnection, postgres::PgPoolOptions};
-use test_support::{PostgresServer, in_time};
+use test_support::{PostgresServer, eventually, in_time};
 use tokio::{net::TcpListener, sync::Barrier};
 
 const SOON: Duration = Duration::from_secs(30);
@@ -174,6 +174,9 @@ impl Server {
         }));
         let release = async {
             app.extracted.wait().await;
+            // The store's queue has one entry for all waiters of the server's runtime.
+            let waiters = async || app.locks.inspect("user:1").await.unwrap().unwrap().waiters;
+            eventually(SOON, async || waiters().await == Some(1)).await;
             while_waiting(&app.pool).await;
             holder.release().await.unwrap();
         };
