@@ -27,6 +27,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 type Leading = BoxFuture<'static, Result<(), &'static str>>;
+type Leader = fn(CancellationToken) -> Leading;
 
 /// Runs a test in paused time, and passes it a recorder of INFO events and above.
 fn with_recorder(test: impl AsyncFnOnce(&Recorder)) {
@@ -65,10 +66,7 @@ struct Stored(Arc<Mutex<Option<Arc<LockGuard>>>>);
 
 impl Stored {
     /// Returns a leader's function that stores the guard, and then continues with `leader`.
-    fn by(
-        &self,
-        leader: fn(CancellationToken) -> Leading,
-    ) -> impl FnMut(Arc<LockGuard>, CancellationToken) -> Leading + use<> {
+    fn by(&self, leader: Leader) -> impl FnMut(Arc<LockGuard>, CancellationToken) -> Leading + use<> {
         let stored = self.clone();
         move |lease, stop| {
             *stored.0.lock().unwrap() = Some(lease);
@@ -86,7 +84,7 @@ fn a_hung_leader_logs_one_warning_for_each_term() {
     with_recorder(async |recorder| {
         let election = LockManager::in_memory().lock("relay").max_hold(HOUR).election();
         tokio::spawn(election.run(|_, _| pending::<io::Result<()>>()));
-        sleep(HOUR - SECOND).await;
+        sleep(HOUR.saturating_sub(SECOND)).await;
         assert_eq!(warnings(recorder), [""; 0]);
         sleep(2 * SECOND).await;
         assert_eq!(warnings(recorder), [OVERRAN]);
@@ -102,7 +100,7 @@ fn a_stored_guard_keeps_the_key_and_logs_one_warning_5_s_after_its_term() {
         let locks = instance(&store);
         start_standby(&store);
         tokio::spawn(locks.lock("relay").max_hold(HOUR).election().run(stored.by(idle)));
-        sleep(HOUR / 2 + GRACE_PERIOD - MOMENT).await;
+        sleep(HOUR / 2 + GRACE_PERIOD.saturating_sub(MOMENT)).await;
         assert_eq!(warnings(recorder), [""; 0]);
         sleep(2 * MOMENT).await;
         assert_eq!(warnings(recorder), [KEPT]);
@@ -117,7 +115,7 @@ fn a_stored_guard_keeps_the_key_and_logs_one_warning_5_s_after_its_term() {
 
 #[test]
 fn a_stored_guard_is_reported_however_the_function_ended() {
-    let endings: [(fn(CancellationToken) -> Leading, &[&str]); 3] = [
+    let endings: [(Leader, &[&str]); 3] = [
         (|_| ready(Ok(())).boxed(), &[KEPT]),
         (|_| ready(Err("the database is down")).boxed(), &["leader returned an error; stepping down", KEPT]),
         (|_| async { panic!("a bad row") }.boxed(), &["leader panicked; stepping down", KEPT]),
@@ -147,7 +145,7 @@ fn a_stored_guard_is_reported_during_a_drain_and_does_not_delay_the_return_of_ru
 
 #[test]
 fn both_warnings_go_to_the_callers_subscriber_and_span_with_the_key_and_the_template() {
-    let hangs: fn(CancellationToken) -> Leading = |_| pending().boxed();
+    let hangs: Leader = |_| pending().boxed();
     for (leader, message) in [(hangs, OVERRAN), (idle, KEPT)] {
         let (recorder, stored) = (Recorder::default(), Stored::default());
         let service = async {
@@ -169,7 +167,7 @@ fn a_clone_that_is_dropped_within_5_s_logs_nothing() {
         // The next term starts as soon as the clone is dropped, so its guard must not be taken for that clone.
         tokio::spawn(election.run(|lease, stop| {
             tokio::spawn(stop.clone().cancelled_owned().then(async move |()| {
-                sleep(GRACE_PERIOD - MOMENT).await;
+                sleep(GRACE_PERIOD.saturating_sub(MOMENT)).await;
                 drop(lease);
             }));
             idle(stop)
@@ -208,7 +206,7 @@ fn a_clone_whose_lease_has_ended_is_not_reported() {
 #[test]
 fn a_healthy_leader_never_warns() {
     // The longest step ends just before `max_hold`.
-    for step in [SECOND, HOUR / 7, HOUR - SECOND] {
+    for step in [SECOND, HOUR / 7, HOUR.saturating_sub(SECOND)] {
         with_recorder(async |recorder| {
             let store = MemoryStore::new();
             let locks = instance(&store);
