@@ -226,7 +226,7 @@ impl Election {
     ///
     /// `leader` must await the tasks that it spawns. The token is also cancelled when the term ends, before the key
     /// is released, but the release does not wait for tasks that watch the token. Only a clone of the
-    /// `Arc<LockGuard>` delays the release, up to `max_hold`, so give a blocking task a clone.
+    /// `Arc<LockGuard>` delays the release, so give a blocking task a clone. `max_hold` still ends the lease.
     ///
     /// Do not store a clone in shared state, because nobody can lead while it keeps the key. If a clone still has a
     /// valid lease 5 s after its term, a warning is logged. "Leader election" in `distlock::guide::jobs` shows how a

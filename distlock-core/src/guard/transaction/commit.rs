@@ -16,7 +16,7 @@ impl LockGuard {
     /// [`commit`](Self::commit), for the same locks and the same types of transaction. After it, nobody can acquire
     /// the keys until the transaction has committed or rolled back.
     ///
-    /// - **It does not cover earlier reads.** Read what you will change after you have the lock.
+    /// - **It does not cover earlier reads.** Take the lock before you read the data that you will change.
     /// - **Behind a pooler, the manager needs a direct URL or a separate pool.** Otherwise the open transactions of the
     ///   waiting callers can take every connection, and leave none for their grants.
     /// - **Use one order for each key.** Either all callers begin their transaction and then lock, or all lock first.
