@@ -9,7 +9,7 @@ use crate::{
 
 /// Runs a future in a separate task of the current runtime, and waits for its output.
 ///
-/// This is for work that other callers wait for too, such as opening a connection. The work continues if this
+/// This is for work that other callers depend on too, such as opening a connection. The work continues if this
 /// caller is cancelled or is no longer polled.
 pub(crate) async fn detached<T: Send + 'static>(
     work: impl Future<Output = Result<T, StoreError>> + Send + 'static,

@@ -4,14 +4,19 @@
 //! - `blocking`: running a future for a synchronous caller
 //! - `background`: the runtime on the library's background thread
 //! - `per_runtime`: storing one value for each runtime
+//! - `attempts`: sharing one attempt to connect between callers
 //! - `detached`: running work that must outlive its caller
 
+#[cfg(feature = "redis")]
+mod attempts;
 mod background;
 pub(crate) mod blocking;
 #[cfg(feature = "redis")]
 mod detached;
 mod per_runtime;
 
+#[cfg(feature = "redis")]
+pub(crate) use attempts::Attempts;
 pub(crate) use background::background_runtime;
 #[cfg(feature = "redis")]
 pub(crate) use detached::detached;

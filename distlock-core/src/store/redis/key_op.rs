@@ -16,7 +16,6 @@ use super::{
     settings::{RedisSettings, Role},
 };
 use crate::{
-    runtime::detached,
     store::{StoreFuture, cache::TtlCache},
     telemetry::{Outage, OutageEpoch},
     types::{
@@ -36,7 +35,7 @@ pub(super) struct Inner {
     pub(super) connections: Connections,
     pub(super) listeners: Listeners,
     pub(super) settings: Arc<RedisSettings>,
-    pub(super) preflight: Preflight,
+    pub(super) preflight: Arc<Preflight>,
     pub(super) outage: Outage,
     pub(super) seen: Seen,
 }
@@ -130,13 +129,12 @@ impl Inner {
     ///
     /// # Errors
     /// Every error from here means that the operation was not sent.
-    pub(super) async fn connection(self: &Arc<Self>) -> Result<Arc<Connection>> {
+    pub(super) async fn connection(&self) -> Result<Arc<Connection>> {
         if let Some(open) = self.connections.already_open(&self.preflight) {
             return Ok(open);
         }
-        let store = Arc::clone(self);
         // Boxed, so that an operation on an open connection does not carry the size of this future.
-        pinned(|| detached(async move { store.connections.get(&store.preflight).await })).await
+        pinned(|| self.connections.get(&self.preflight)).await
     }
 
     pub(super) fn is_quorum_node(&self) -> bool {

@@ -298,7 +298,7 @@ impl RedisStore {
         let listeners = Listeners { waiters, ..Listeners::default() };
         let managed =
             PerRuntimeConnection::new(Route::new(endpoint, Arc::clone(&server.settings)), listeners.clone());
-        Self::new(server, Connections::Managed(managed), listeners)
+        Self::new(server, Connections::Managed(managed.into()), listeners)
     }
 
     /// Creates a store on a connection that the user has supplied.
@@ -317,7 +317,7 @@ impl RedisStore {
             connections,
             listeners,
             settings,
-            preflight: Preflight::new(server),
+            preflight: Preflight::new(server).into(),
             outage,
             seen: Seen::default(),
         };

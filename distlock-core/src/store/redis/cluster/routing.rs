@@ -45,7 +45,7 @@ pub(super) async fn send<T>(
             None => SendMode::Plain,
         };
         let Some(node) = target.take().or_else(|| servers.node_of(slot)) else {
-            servers.refresh_detached(None).await?;
+            servers.refresh(None).await?;
             if servers.node_of(slot).is_none() {
                 let detail = format!(
                     "no cluster node serves the key's hash slot {slot}; check slot coverage with `CLUSTER \
@@ -104,7 +104,7 @@ async fn is_replaced(servers: &Arc<Servers>, slot: u16, node: &Node, failure: St
     use StoreErrorKind::{Disconnected, ReadOnly, TimedOut, Unreachable};
     match failure {
         Unreachable | ReadOnly => {
-            let _ = servers.refresh_detached(Some(Arc::clone(node))).await;
+            let _ = servers.refresh(Some(node)).await;
             if servers.node_of(slot).is_some_and(|owner| !Arc::ptr_eq(&owner, node)) {
                 return true;
             }

@@ -12,10 +12,7 @@ use std::{
     time::Duration,
 };
 
-use tokio::{
-    sync::Mutex as AsyncMutex,
-    time::{Instant, sleep, timeout},
-};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     super::{
@@ -27,14 +24,17 @@ use super::{
     topology::{self, Range},
 };
 use crate::{
-    runtime::{PerRuntime, detached},
+    runtime::{Attempts, PerRuntime},
     store::{
         cache::TtlCache,
         redis::settings::{RedisSettings, Role},
         resolver,
     },
     types::error::StoreError,
-    util::{sync::Mutex, sys},
+    util::{
+        sync::{Mutex, pinned},
+        sys,
+    },
 };
 
 /// How long a slot is treated as migrating after a node has reported that. Multi-key commands are then tried
@@ -76,8 +76,9 @@ struct Map {
 /// One runtime's state for refreshing the slot map.
 #[derive(Default)]
 struct Refresh {
-    /// When the last refresh completed. The mutex is held during a refresh.
-    completed_at: AsyncMutex<Option<Instant>>,
+    fetching: Attempts<()>,
+    /// When the last refresh completed.
+    completed_at: Mutex<Option<Instant>>,
     /// The addresses of the nodes that a task is watching for a failover. That task adds and removes its
     /// entry.
     watched: Mutex<HashSet<String>>,
@@ -176,33 +177,31 @@ impl Servers {
 
     /// Fetches the slot map, unless another task's refresh completes first or has just completed. `suspect`
     /// is a node that may be down, and is tried last among the known nodes.
-    pub(super) async fn refresh(&self, suspect: Option<&Node>) -> Result<(), StoreError> {
+    pub(super) async fn refresh(self: &Arc<Self>, suspect: Option<&Node>) -> Result<(), StoreError> {
         let refresh_state = self.refresh_state()?;
-        let requested_at = Instant::now();
         let max_wait = self.settings.common.connect_timeout + self.settings.common.response_timeout;
-        let refreshed = timeout(max_wait, async {
-            let mut completed_at = refresh_state.completed_at.lock().await;
-            if completed_at.is_some_and(|at| at + FRESH_FOR > requested_at) {
+        let (servers, state, suspect) = (Arc::clone(self), Arc::clone(&refresh_state), suspect.cloned());
+        let fetch = move || async move {
+            if state.completed_at.lock().is_some_and(|at| at.elapsed() < FRESH_FOR) {
                 return Ok(());
             }
-            self.replace(topology::fetch_slots(self.candidates(suspect), &self.settings).await?);
-            *completed_at = Some(Instant::now());
+            let ranges = topology::fetch_slots(servers.candidates(suspect.as_ref()), &servers.settings);
+            servers.replace(timeout(max_wait, ranges).await.map_err(|_| servers.timeout_error())??);
+            *state.completed_at.lock() = Some(Instant::now());
             Ok(())
-        });
-        refreshed.await.unwrap_or_else(|_| {
-            let explain = |node: &Endpoint| {
-                resolver::explain_timeout(node.host_name(), self.settings.common.connect_timeout)
-            };
-            let silent = || StoreError::timed_out().with_advice(StoreError::IS_IT_RUNNING).before_sending();
-            Err(self.seeds.iter().find_map(explain).unwrap_or_else(silent))
-        })
+        };
+        // Boxed, so that an operation that needs no refresh does not carry the size of this future.
+        let refreshed = pinned(|| refresh_state.fetching.share(max_wait, fetch)).await;
+        refreshed.unwrap_or_else(|| Err(self.timeout_error()))
     }
 
-    /// Runs [`refresh`](Self::refresh) for a lock operation, whose future may be dropped or left unpolled
-    /// while other operations wait for the same refresh.
-    pub(super) async fn refresh_detached(self: &Arc<Self>, suspect: Option<Node>) -> Result<(), StoreError> {
-        let servers = Arc::clone(self);
-        Box::pin(detached(async move { servers.refresh(suspect.as_ref()).await })).await
+    /// Returns the error for a refresh to which no node has responded in time.
+    fn timeout_error(&self) -> StoreError {
+        let explain = |node: &Endpoint| {
+            resolver::explain_timeout(node.host_name(), self.settings.common.connect_timeout)
+        };
+        let silent = || StoreError::timed_out().with_advice(StoreError::IS_IT_RUNNING).before_sending();
+        self.seeds.iter().find_map(explain).unwrap_or_else(silent)
     }
 
     /// Returns the nodes to fetch the map from: the known nodes in random order, then the seeds.
