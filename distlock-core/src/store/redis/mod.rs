@@ -126,7 +126,9 @@ macro_rules! key_operations {
         }
 
         fn done(&self, key: &Key) -> StoreFuture<Option<Done>> {
-            self.run(key, KeyOp::done)
+            // This can be a call's first request, and only its timeout reveals a dead connection or primary. If it were
+            // dropped with its caller, callers with a shorter timeout would never get past that fault.
+            Box::pin($crate::runtime::detached(self.run(key, KeyOp::done)))
         }
 
         fn acquire_unless_done(
