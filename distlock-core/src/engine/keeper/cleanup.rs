@@ -189,6 +189,9 @@ impl KeeperState {
         let Self { manager, wait_queues: queues, retries, .. } = self;
         let (was_quarantined, began) = (cleanup.owner_state.is_quarantined(), Instant::now());
         let mut action = self.finish_sent_command(cleanup).await;
+        if action == Action::Done {
+            cleanup.on_cleared();
+        }
         // Held for retries, so that a failing store gets only a few at a time, however many cleanups are
         // pending.
         let mut permit = None;
@@ -211,7 +214,10 @@ impl KeeperState {
                 sleep_until(at).await;
                 permit = retries.acquire().await.ok();
             }
-            let Cleanup { key, owner, ttl, owner_state, keep_until, lease, abandoned, .. } = &mut *cleanup;
+            if cleanup.is_redundant() {
+                return false;
+            }
+            let Cleanup { key, owner, ttl, owner_state, keep_until, .. } = &mut *cleanup;
             // Only a holder's release may hand the key to the local contender. Other releases may just remove
             // a queue entry while a local task holds the key, and that task's release must do the hand-over.
             // During shutdown, no waiter takes the key.
@@ -224,8 +230,8 @@ impl KeeperState {
             let now = Instant::now();
             let Err(error) = reply else {
                 queues.notify_released(key);
-                (*lease, *abandoned) = (None, None);
                 action = owner_state.step(Event::Released, now);
+                cleanup.on_cleared();
                 continue;
             };
             if awaiting_reply.take().is_some() {

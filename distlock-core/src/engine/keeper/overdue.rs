@@ -4,6 +4,9 @@
 //! blocks the thread. A lease or an [`Abandoned`] owner stays in memory until its release is confirmed. So a
 //! weak pointer shows whether the release is still pending, and a confirmation needs no message between
 //! threads.
+//!
+//! A slow store looks the same as a stalled runtime. So the second cleanup of an abandoned owner stops as soon as the first
+//! has settled that owner. Otherwise it would add a minute of repeated releases to the store's load.
 
 use std::{
     collections::VecDeque,

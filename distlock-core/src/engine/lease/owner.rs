@@ -6,7 +6,10 @@
 //! the store after the release, and lock the key with nobody to release it. Such an owner is *quarantined*,
 //! which means that its release is repeated for a while.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use tokio::time::Instant;
 
@@ -14,6 +17,7 @@ use super::Lease;
 use crate::{
     store::{Acquired, StoreFuture, retry::Resending},
     types::{clock::Moment, key::Key, token::OwnerToken},
+    util::sync::AtomicBool,
 };
 
 /// How long after its connection was abandoned an acquire request is assumed to be able to reach the store.
@@ -182,6 +186,8 @@ pub(crate) struct Cleanup {
     /// Stands in for the lease of an owner that had none, until its release is confirmed. The background
     /// thread watches it.
     pub(crate) abandoned: Option<Arc<Abandoned>>,
+    /// For an owner's second cleanup, whether the first one has [settled](Self::on_cleared) the owner.
+    pub(crate) is_settled: Option<Arc<AtomicBool>>,
 }
 
 /// What another runtime needs to release an owner alongside the runtime that has its [`Cleanup`].
@@ -193,6 +199,7 @@ pub(crate) struct Abandoned {
     keep_until: Option<Instant>,
     /// An acquire request may still reach the store after the release.
     is_in_doubt: bool,
+    is_settled: Arc<AtomicBool>,
 }
 
 impl Cleanup {
@@ -203,7 +210,27 @@ impl Cleanup {
             ttl: self.ttl,
             keep_until: self.keep_until,
             is_in_doubt: self.owner_state.in_doubt || matches!(self.sent, Some(Sent::Acquire(_))),
+            is_settled: Arc::default(),
         }
+    }
+
+    /// Records that the owner's last acquire has ended, and that the store has nothing left to release.
+    ///
+    /// This settles the owner, which stops a second cleanup, unless an acquire got no reply. The second cleanup then has to
+    /// keep repeating its release, because this cleanup's runtime may stall again.
+    pub(crate) fn on_cleared(&mut self) {
+        self.lease = None;
+        if let Some(abandoned) = self.abandoned.take()
+            && !self.owner_state.in_doubt
+        {
+            abandoned.is_settled.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether this is a second cleanup that is no longer needed.
+    pub(crate) fn is_redundant(&self) -> bool {
+        // The flag guards no other memory, and a stale value only costs a release.
+        self.is_settled.as_ref().is_some_and(|is_settled| is_settled.load(Ordering::Relaxed))
     }
 }
 
@@ -211,9 +238,19 @@ impl Abandoned {
     /// Returns a second cleanup for the owner. Its stage is `Waiting`, so that only the first cleanup reports
     /// a failed release.
     pub(crate) fn into_cleanup(self) -> Cleanup {
-        let Self { key, owner, ttl, keep_until, is_in_doubt } = self;
+        let Self { key, owner, ttl, keep_until, is_in_doubt, is_settled } = self;
         let owner_state = OwnerState { stage: Stage::Waiting, in_doubt: is_in_doubt };
-        Cleanup { key, owner, ttl, owner_state, sent: None, keep_until, lease: None, abandoned: None }
+        Cleanup {
+            key,
+            owner,
+            ttl,
+            owner_state,
+            sent: None,
+            keep_until,
+            lease: None,
+            abandoned: None,
+            is_settled: Some(is_settled),
+        }
     }
 }
 
@@ -258,6 +295,7 @@ impl Owner {
             keep_until: None,
             lease: None,
             abandoned: None,
+            is_settled: None,
         }
     }
 }

@@ -62,6 +62,7 @@ impl Lease {
             keep_until: self.keep_until(now),
             lease: Some(Arc::clone(self)),
             abandoned: None,
+            is_settled: None,
         }
     }
 
