@@ -17,7 +17,8 @@
 //! - While sleeping, the contender may have an entry in the store's wait queue. The runtime's next waiter
 //!   takes over that entry if its `ttl` and `fenced` options match. Otherwise the keeper removes the entry.
 //! - While a request is in flight, the key may still be granted. The next waiter awaits the reply, under the
-//!   same condition. Otherwise the keeper awaits the reply and releases the key.
+//!   same condition. Otherwise the keeper awaits the reply and releases the key, or withdraws a request that the
+//!   store has not sent yet.
 //! - While confirming a grant, the call holds the key, so the keeper releases it.
 //! - While looking up the holder for a `Busy` error, the call has nothing to clean up.
 

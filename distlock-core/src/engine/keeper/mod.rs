@@ -40,7 +40,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     engine::{
-        lease::{Cleanup, Lease, Sent},
+        lease::{Cleanup, Lease, OwnerState, Sent},
         state::ManagerState,
         wait_queue::WaitQueues,
     },
@@ -186,6 +186,13 @@ impl Keeper {
     pub(crate) fn schedule_cleanup(&self, mut cleanup: Cleanup) {
         if self.is_inherited() {
             return;
+        }
+        if matches!(cleanup.sent, Some(Sent::Acquire(_))) && self.manager.store.withdraw(&cleanup.owner) {
+            cleanup.sent = None;
+            // Otherwise an earlier request has queued the owner, or may have acquired the key.
+            if cleanup.owner_state == OwnerState::NEW {
+                return;
+            }
         }
         // A lease is already watched: that started when its guard began the release.
         if cleanup.lease.is_none() {

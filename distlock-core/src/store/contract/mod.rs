@@ -379,6 +379,16 @@ pub trait Store: Send + Sync + 'static {
         false
     }
 
+    /// Withdraws the owner's pending acquire, because its caller has left. Returns `true` if that request has not been
+    /// sent and never will be. The manager then drops the request's future, and only releases the owner if an earlier
+    /// request requires that.
+    ///
+    /// The default is `false`, so the manager awaits the reply and releases a grant.
+    #[doc(hidden)]
+    fn withdraw(&self, _owner: &OwnerToken) -> bool {
+        false
+    }
+
     /// Returns a time such that the readers that began to wait by then are ahead of every waiting writer, if a recent
     /// grant has shown one. The manager lets exactly those readers send their requests concurrently.
     ///

@@ -203,14 +203,26 @@ impl Backlog {
     }
 }
 
+/// Takes a batch from the front of a queue, and drops the withdrawn acquires that it passes.
 fn take_batch(queue: &mut VecDeque<Job>) -> Vec<Job> {
-    let mut bytes = 0;
-    let fits = |job: &&Job| {
-        bytes += job.operation.bytes();
-        bytes <= MAX_BATCH_BYTES && !job.operation.runs_alone()
-    };
-    let len = queue.iter().take(MAX_BATCH_LEN).take_while(fits).count();
-    queue.drain(..len.max(1).min(queue.len())).collect()
+    let (mut batch, mut bytes) = (Vec::with_capacity(queue.len().min(MAX_BATCH_LEN)), 0);
+    while batch.len() < MAX_BATCH_LEN
+        && let Some(job) = queue.pop_front()
+    {
+        let fits = bytes + job.operation.bytes() <= MAX_BATCH_BYTES && !job.operation.runs_alone();
+        if !fits && !batch.is_empty() {
+            queue.push_front(job);
+            break;
+        }
+        if job.operation.claim() {
+            bytes += job.operation.bytes();
+            batch.push(job);
+            if !fits {
+                break;
+            }
+        }
+    }
+    batch
 }
 
 fn fail_overdue(
