@@ -35,6 +35,7 @@ mod tickets;
 mod upgrades;
 mod view;
 mod waiting;
+mod withdrawals;
 
 /// How long a test waits for something that must happen.
 const SOON: Duration = Duration::from_secs(20);

@@ -4,15 +4,16 @@
 //!
 //! - Renewals go first, so a renewal waits for at most one other batch, and an error in another operation cannot fail
 //!   it.
-//! - All other operations keep their order.
+//! - All other operations keep their order, except for the acquires that are [`Deferred`] after a caller has left.
 //! - An operation that the server could not run, because another transaction has locked its key, steps aside. The later
 //!   operations for that key line up behind it, and all other keys carry on. [`Turns`] chooses the keys of each retry.
 
-use std::{collections::VecDeque, time::Duration};
+use std::{collections::VecDeque, mem, time::Duration};
 
 use tokio::time::Instant;
 
 use super::{
+    deferred::Deferred,
     errors,
     job::{Job, MAX_BATCH_LEN, Request},
     operation::{Action, KeyId, Operation},
@@ -37,6 +38,10 @@ pub(super) enum Queue {
 pub(super) struct Backlog {
     renewals: VecDeque<Job>,
     others: VecDeque<Job>,
+    /// These take their turns with `others`.
+    deferred: Deferred,
+    /// Whether an acquire has been withdrawn since the latest batch from `others`.
+    has_caller_left: bool,
     blocked: VecDeque<Job>,
     /// When the blocked operations are sent again.
     retry_at: Instant,
@@ -57,6 +62,8 @@ impl Backlog {
         Self {
             renewals: VecDeque::new(),
             others: VecDeque::new(),
+            deferred: Deferred::default(),
+            has_caller_left: false,
             blocked: VecDeque::new(),
             retry_at: Instant::now(),
             blocked_backoff: BLOCKED_BACKOFF,
@@ -74,9 +81,13 @@ impl Backlog {
         queue.push_back(job);
     }
 
+    pub(super) fn on_caller_left(&mut self) {
+        self.has_caller_left = true;
+    }
+
     /// Returns when the next batch can be sent, or `None` if there is no job.
     pub(super) fn ready_at(&self, now: Instant) -> Option<Instant> {
-        if self.renewals.is_empty() && self.others.is_empty() {
+        if self.renewals.is_empty() && self.others_len() == 0 {
             self.has_blocked().then_some(self.retry_at)
         } else {
             Some(now)
@@ -85,7 +96,11 @@ impl Backlog {
 
     /// Returns how many operations are waiting, if none of them is a renewal.
     pub(super) fn len_without_renewals(&self) -> Option<usize> {
-        self.renewals.is_empty().then_some(self.others.len())
+        self.renewals.is_empty().then_some(self.others_len())
+    }
+
+    fn others_len(&self) -> usize {
+        self.others.len() + self.deferred.len()
     }
 
     pub(super) fn has_blocked(&self) -> bool {
@@ -109,11 +124,17 @@ impl Backlog {
         fail_overdue(&mut self.renewals, now, timeout, errors::overloaded);
         fail_overdue(&mut self.others, now, timeout, errors::overloaded);
         fail_overdue(&mut self.blocked, now, timeout, errors::blocked);
+        while let Some(overdue) = self.deferred.pop_oldest_if(|job| now - job.since > timeout) {
+            overdue.finish(Err(errors::overloaded(timeout)));
+        }
         if self.latest != Queue::Renewals {
             self.has_retried = self.latest == Queue::Blocked;
         }
         if self.latest == Queue::Blocked {
             return self.take_retry(now);
+        }
+        if self.latest == Queue::Others && (self.has_caller_left || self.deferred.len() > 0) {
+            self.deferred.choose_batch(&mut self.others, mem::take(&mut self.has_caller_left));
         }
         let queue = if self.latest == Queue::Renewals { &mut self.renewals } else { &mut self.others };
         let mut batch = take_batch(queue);
@@ -142,12 +163,12 @@ impl Backlog {
     /// in danger, and everything else waits.
     fn next_queue(&self, now: Instant) -> Queue {
         let is_blocked_due = self.has_blocked() && now >= self.retry_at;
-        let is_other_ready = is_blocked_due || !self.others.is_empty();
+        let is_other_ready = is_blocked_due || self.others_len() > 0;
         let must_yield =
             self.latest == Queue::Renewals && is_other_ready && self.renewals.len() < MAX_BATCH_LEN;
         if !self.renewals.is_empty() && !must_yield {
             Queue::Renewals
-        } else if is_blocked_due && (!self.has_retried || self.others.is_empty()) {
+        } else if is_blocked_due && (!self.has_retried || self.others_len() == 0) {
             Queue::Blocked
         } else {
             Queue::Others
@@ -195,10 +216,12 @@ impl Backlog {
 
     /// Starts the timeouts again, because the time for connecting has a separate limit.
     pub(super) fn restart_timeouts(&mut self, now: Instant) {
+        self.deferred.restore(&mut self.others);
         self.renewals.iter_mut().chain(&mut self.others).for_each(|job| job.since = now);
     }
 
     pub(super) fn fail_all(&mut self, error: &StoreError) {
+        self.deferred.restore(&mut self.others);
         fail(self.renewals.drain(..).chain(self.others.drain(..)).chain(self.blocked.drain(..)), error);
     }
 }
@@ -249,7 +272,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        store::postgres::reply::Reply,
+        store::postgres::{reply::Reply, unsent::Unsent},
         types::{key::Key, token::OwnerToken},
     };
 
@@ -293,5 +316,154 @@ mod tests {
         }
         backlog.next_batch(Instant::now() + 2 * TIMEOUT);
         assert!(matches!(acquire.try_recv(), Ok(Err(_))));
+    }
+
+    /// A backlog whose jobs are numbered in the order of their arrival.
+    struct Numbered {
+        backlog: Backlog,
+        unsent: Unsent,
+        jobs: Vec<(OwnerToken, oneshot::Receiver<Result<Reply, StoreError>>)>,
+    }
+
+    impl Numbered {
+        fn new() -> Self {
+            Self { backlog: Backlog::new(TIMEOUT), unsent: Unsent::default(), jobs: Vec::new() }
+        }
+
+        fn push(&mut self, action: Action, key: usize, is_queued: bool) -> usize {
+            let (owner, (reply, response)) = (OwnerToken::random(), oneshot::channel());
+            let operation = Operation {
+                action,
+                is_queued,
+                fate: action.is_acquire().then(|| self.unsent.add(owner)),
+                payload: Some(self.jobs.len().to_string()),
+                ..Operation::release(&Key::stored("", &key.to_string()), &owner)
+            };
+            self.backlog.push((operation, reply));
+            self.jobs.push((owner, response));
+            self.jobs.len() - 1
+        }
+
+        /// Adds acquires for separate keys.
+        fn push_acquires(&mut self, count: usize) {
+            for _ in 0..count {
+                self.push(Action::Acquire, self.jobs.len(), false);
+            }
+        }
+
+        fn leave(&mut self, job: usize) -> bool {
+            let is_withdrawn = self.unsent.withdraw(&self.jobs[job].0);
+            if is_withdrawn {
+                self.backlog.on_caller_left();
+            }
+            is_withdrawn
+        }
+
+        fn next_batch(&mut self) -> Vec<usize> {
+            self.backlog.next_batch(Instant::now()).iter().map(number).collect()
+        }
+    }
+
+    fn number(job: &Job) -> usize {
+        job.operation.payload.as_ref().unwrap().parse().unwrap()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_newest_acquires_only_go_first_while_callers_are_leaving() {
+        let mut jobs = Numbered::new();
+        jobs.push_acquires(400);
+        assert_eq!(jobs.next_batch(), Vec::from_iter(0..64));
+        assert!(jobs.leave(64) && jobs.leave(399));
+        let mut newest = jobs.next_batch();
+        newest.sort_unstable();
+        assert_eq!(newest, Vec::from_iter(335..399));
+        jobs.push_acquires(100);
+        assert_eq!(jobs.next_batch(), Vec::from_iter(65..129));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn releases_and_the_requests_of_queued_waiters_are_not_deferred() {
+        let mut jobs = Numbered::new();
+        jobs.push_acquires(100);
+        let (waiter, release) =
+            (jobs.push(Action::Acquire, 1000, true), jobs.push(Action::Release, 1001, false));
+        jobs.push_acquires(100);
+        assert!(jobs.leave(0));
+        let batch = jobs.next_batch();
+        assert!(batch.contains(&waiter) && batch.contains(&release) && !batch.contains(&1), "{batch:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_deferred_acquire_times_out_behind_steady_newer_ones() {
+        let mut jobs = Numbered::new();
+        jobs.push_acquires(1);
+        for _ in 0..=10 {
+            jobs.push_acquires(2 * MAX_BATCH_LEN);
+            assert!(jobs.leave(jobs.jobs.len() - 1) && !jobs.next_batch().contains(&0));
+            assert!(matches!(jobs.jobs[0].1.try_recv(), Err(oneshot::error::TryRecvError::Empty)));
+            tokio::time::advance(TIMEOUT / 10).await;
+        }
+        jobs.next_batch();
+        assert!(matches!(jobs.jobs[0].1.try_recv(), Ok(Err(_))));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn deferred_acquires_fail_with_the_connection() {
+        let mut jobs = Numbered::new();
+        jobs.push_acquires(200);
+        assert!(jobs.leave(199) && !jobs.next_batch().contains(&0));
+        jobs.backlog.fail_all(&StoreError::timed_out());
+        assert!(matches!(jobs.jobs[0].1.try_recv(), Ok(Err(_))));
+    }
+
+    /// Callers leave at random, the server postpones jobs and finds keys blocked, and the worker reconnects.
+    #[tokio::test(start_paused = true)]
+    async fn each_key_keeps_its_order_and_each_job_runs_unless_it_is_withdrawn() {
+        for seed in 0..40 {
+            let (mut random, mut jobs) = (fastrand::Rng::with_seed(seed), Numbered::new());
+            let (keys, mut withdrawn, mut has_run) =
+                ([30, 300, 3000][random.usize(..3)], Vec::new(), Vec::new());
+            let mut latest_of_key = std::collections::HashMap::new();
+            for round in 0.. {
+                if round < 20 {
+                    for _ in 0..random.usize(1..200) {
+                        let action = if random.u8(..4) == 0 { Action::Release } else { Action::Acquire };
+                        jobs.push(action, random.usize(..keys), random.u8(..10) == 0);
+                    }
+                    let leaving: Vec<_> =
+                        (0..random.usize(..8)).map(|_| random.usize(..jobs.jobs.len())).collect();
+                    withdrawn.extend(leaving.into_iter().filter(|job| jobs.leave(*job)));
+                }
+                tokio::time::advance(Duration::from_millis(random.u64(..5))).await;
+                let now = Instant::now();
+                if jobs.backlog.ready_at(now).is_none() && round >= 20 {
+                    break;
+                }
+                if random.u8(..20) == 0 {
+                    jobs.backlog.restart_timeouts(now);
+                }
+                let mut batch = jobs.backlog.next_batch(now);
+                let postponed = batch.split_off(batch.len().min(random.usize(1..200)));
+                let blocked_key =
+                    batch.first().filter(|_| random.u8(..8) == 0).map(|job| job.operation.key_id);
+                let is_blocked = |job: &Job| Some(job.operation.key_id) == blocked_key;
+                let (mut blocked, batch): (Vec<_>, Vec<_>) = batch.into_iter().partition(is_blocked);
+                let (also_blocked, postponed): (Vec<_>, _) = postponed.into_iter().partition(is_blocked);
+                blocked.extend(also_blocked);
+                for job in &batch {
+                    let earlier = latest_of_key.insert(job.operation.key_id, number(job));
+                    assert!(
+                        earlier < Some(number(job)),
+                        "seed {seed}: {} ran after {earlier:?}",
+                        number(job)
+                    );
+                    has_run.push(number(job));
+                }
+                jobs.backlog.put_back(blocked, postponed, now);
+            }
+            has_run.extend(withdrawn);
+            has_run.sort_unstable();
+            assert!(has_run.into_iter().eq(0..jobs.jobs.len()), "seed {seed}");
+        }
     }
 }

@@ -44,6 +44,10 @@ impl Fate {
     pub(super) fn claim(&self) -> bool {
         *self.0.get_or_init(|| Decision::Sent) == Decision::Sent
     }
+
+    pub(super) fn is_withdrawn(&self) -> bool {
+        self.0.get() == Some(&Decision::Withdrawn)
+    }
 }
 
 #[cfg(test)]

@@ -30,9 +30,10 @@ struct Waiter {
 }
 
 impl Waiters {
-    /// Adds an owner. Call this before sending its request, because a notification can overtake the reply.
-    pub(super) fn register(&self, owner: OwnerToken) {
-        self.0.lock().entry(owner).or_default();
+    /// Adds an owner, and returns whether it is already queued. Call this before sending its request, because a
+    /// notification can overtake the reply.
+    pub(super) fn register(&self, owner: OwnerToken) -> bool {
+        self.0.lock().entry(owner).or_default().is_queued
     }
 
     pub(super) fn on_queued(&self, owner: &OwnerToken, poll_after: Option<Duration>) {

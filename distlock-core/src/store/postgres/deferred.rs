@@ -1,0 +1,97 @@
+//! Serves the newest acquires first while callers are leaving the backlog.
+//!
+//! If a caller leaves before its turn, the oldest of the other callers are about to leave too. In arrival order, every
+//! grant would then come too late, and the callers' retries would keep the backlog that long forever. So from then until
+//! the backlog is gone, acquires are *deferred*: they only get the room that the other operations leave in a batch. That
+//! room goes to the newest acquires if a caller has left since the previous batch, and otherwise to the oldest.
+//!
+//! A batch takes time in proportion to the jobs that have arrived since the previous one. Sorting or scanning the whole
+//! backlog for each batch would lower the capacity just when it is needed.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use tokio::time::Instant;
+
+use super::{
+    job::{Job, MAX_BATCH_LEN},
+    operation::KeyId,
+};
+use crate::util::sys::HashMap;
+
+/// When a job started to wait, and a number that breaks ties.
+type Rank = (Instant, u64);
+
+/// The deferred acquires. Each is the earliest unsent job of its key, so it can be sent at any time.
+#[derive(Default)]
+pub(super) struct Deferred {
+    jobs: BTreeMap<Rank, Job>,
+    ranks: HashMap<Option<KeyId>, Rank>,
+    next_number: u64,
+}
+
+impl Deferred {
+    pub(super) fn len(&self) -> usize {
+        self.jobs.len()
+    }
+
+    /// Chooses the jobs of the next batch, and puts them at the front of `queue`. Defers the acquires that it passes.
+    pub(super) fn choose_batch(&mut self, queue: &mut VecDeque<Job>, has_caller_left: bool) {
+        let is_wanted = |job: &Job| !job.operation.is_withdrawn();
+        let mut chosen: Vec<Job> = Vec::new();
+        while chosen.len() < MAX_BATCH_LEN
+            && let Some(job) = queue.pop_front()
+        {
+            if !is_wanted(&job) {
+                continue;
+            }
+            // The operations of one key keep their order, so a deferred acquire goes before a later job for its key.
+            chosen.extend(self.remove(job.operation.key_id).filter(is_wanted));
+            let is_first_of_key = || !chosen.iter().any(|earlier| job.operation.follows(&earlier.operation));
+            if job.operation.may_be_deferred() && is_first_of_key() {
+                self.insert(job);
+            } else {
+                chosen.push(job);
+            }
+        }
+        while chosen.len() < MAX_BATCH_LEN
+            && let Some(job) = if has_caller_left { self.pop_newest() } else { self.pop_oldest() }
+        {
+            chosen.extend(Some(job).filter(is_wanted));
+        }
+        // The jobs that are not sent stay in `queue`, where timeouts are only looked for at the front.
+        chosen.sort_by_key(|job| job.since);
+        chosen.into_iter().rev().for_each(|job| queue.push_front(job));
+    }
+
+    /// Returns all jobs to the front of `queue`, in their order of arrival.
+    pub(super) fn restore(&mut self, queue: &mut VecDeque<Job>) {
+        while let Some(job) = self.pop_newest() {
+            queue.push_front(job);
+        }
+    }
+
+    /// Removes the oldest job if `is_overdue` returns `true` for it.
+    pub(super) fn pop_oldest_if(&mut self, is_overdue: impl Fn(&Job) -> bool) -> Option<Job> {
+        let (_, oldest) = self.jobs.first_key_value()?;
+        if is_overdue(oldest) { self.pop_oldest() } else { None }
+    }
+
+    fn pop_oldest(&mut self) -> Option<Job> {
+        self.remove(self.jobs.first_key_value()?.1.operation.key_id)
+    }
+
+    fn pop_newest(&mut self) -> Option<Job> {
+        self.remove(self.jobs.last_key_value()?.1.operation.key_id)
+    }
+
+    fn insert(&mut self, job: Job) {
+        let rank = (job.since, self.next_number);
+        self.next_number += 1;
+        self.ranks.insert(job.operation.key_id, rank);
+        self.jobs.insert(rank, job);
+    }
+
+    fn remove(&mut self, key: Option<KeyId>) -> Option<Job> {
+        self.jobs.remove(&self.ranks.remove(&key)?)
+    }
+}
