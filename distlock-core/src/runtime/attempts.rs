@@ -33,7 +33,7 @@ enum Role<T> {
     Follower(Arc<Outcome<T>>),
 }
 
-/// The duty to set an outcome. Dropping it early fails the attempt.
+/// Runs an attempt, and sets its outcome. Dropping the leader early fails the attempt.
 struct Leader<T>(Arc<Outcome<T>>);
 
 impl<T> Default for Attempts<T> {

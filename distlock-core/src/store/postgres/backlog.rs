@@ -121,9 +121,9 @@ impl Backlog {
         self.latest = self.next_queue(now);
         self.awaited_key = None;
         let timeout = self.timeout;
-        fail_overdue(&mut self.renewals, now, timeout, errors::overloaded);
-        fail_overdue(&mut self.others, now, timeout, errors::overloaded);
-        fail_overdue(&mut self.blocked, now, timeout, errors::blocked);
+        fail_overdue(&mut self.renewals, now, timeout);
+        fail_overdue(&mut self.others, now, timeout);
+        self.fail_overdue_blocked(now);
         while let Some(overdue) = self.deferred.pop_oldest_if(|job| now - job.since > timeout) {
             overdue.finish(Err(errors::overloaded(timeout)));
         }
@@ -144,14 +144,26 @@ impl Backlog {
             let behind: Vec<_> = batch.extract_if(.., is_behind).collect();
             self.blocked.extend(behind);
         }
+        batch.retain(|job| job.operation.claim());
         batch
+    }
+
+    /// Jobs are not blocked in the order of their age, so this has to look at all of them.
+    fn fail_overdue_blocked(&mut self, now: Instant) {
+        let is_overdue = |job: &Job| now - job.since > self.timeout;
+        if self.blocked.iter().any(is_overdue) {
+            let (overdue, rest): (VecDeque<_>, _) = self.blocked.drain(..).partition(is_overdue);
+            fail(overdue, &errors::blocked(self.timeout));
+            self.blocked = rest;
+        }
     }
 
     fn take_retry(&mut self, now: Instant) -> Vec<Job> {
         let retry = self.turns.next_retry(&self.blocked, now);
         let (mut chosen, rest): (VecDeque<_>, _) =
             self.blocked.drain(..).partition(|job| retry.keys.contains(&job.operation.key_id));
-        let batch = take_batch(&mut chosen);
+        let mut batch = take_batch(&mut chosen);
+        batch.retain(|job| job.operation.claim());
         chosen.extend(rest);
         self.blocked = chosen;
         self.awaited_key =
@@ -226,37 +238,21 @@ impl Backlog {
     }
 }
 
-/// Takes a batch from the front of a queue, and drops the withdrawn acquires that it passes.
 fn take_batch(queue: &mut VecDeque<Job>) -> Vec<Job> {
-    let (mut batch, mut bytes) = (Vec::with_capacity(queue.len().min(MAX_BATCH_LEN)), 0);
-    while batch.len() < MAX_BATCH_LEN
-        && let Some(job) = queue.pop_front()
-    {
-        let fits = bytes + job.operation.bytes() <= MAX_BATCH_BYTES && !job.operation.runs_alone();
-        if !fits && !batch.is_empty() {
-            queue.push_front(job);
-            break;
-        }
-        if job.operation.claim() {
-            bytes += job.operation.bytes();
-            batch.push(job);
-            if !fits {
-                break;
-            }
-        }
-    }
-    batch
+    let mut bytes = 0;
+    let fits = |job: &&Job| {
+        bytes += job.operation.bytes();
+        bytes <= MAX_BATCH_BYTES && !job.operation.runs_alone()
+    };
+    let len = queue.iter().take(MAX_BATCH_LEN).take_while(fits).count();
+    queue.drain(..len.max(1).min(queue.len())).collect()
 }
 
-fn fail_overdue(
-    queue: &mut VecDeque<Job>,
-    now: Instant,
-    timeout: Duration,
-    error: fn(Duration) -> StoreError,
-) {
+/// Fails the jobs that have waited too long, in a queue that is ordered by age.
+fn fail_overdue(queue: &mut VecDeque<Job>, now: Instant, timeout: Duration) {
     let overdue = queue.iter().take_while(|job| now - job.since > timeout).count();
     if overdue > 0 {
-        fail(queue.drain(..overdue), &error(timeout));
+        fail(queue.drain(..overdue), &errors::overloaded(timeout));
     }
 }
 
@@ -405,6 +401,45 @@ mod tests {
         }
         jobs.next_batch();
         assert!(matches!(jobs.jobs[0].1.try_recv(), Ok(Err(_))));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_hot_key_does_not_starve_a_deferred_acquire() {
+        let mut jobs = Numbered::new();
+        jobs.push_acquires(2);
+        assert!(jobs.leave(1));
+        for _ in 0..2 * MAX_BATCH_LEN {
+            jobs.push(Action::Acquire, 1000, false);
+        }
+        assert!(jobs.next_batch().contains(&0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_old_job_times_out_behind_a_newer_one_that_was_blocked_first() {
+        let mut jobs = Numbered::new();
+        jobs.push_acquires(1);
+        tokio::time::advance(TIMEOUT).await;
+        jobs.push_acquires(MAX_BATCH_LEN + 1);
+        assert!(jobs.leave(1));
+        for _ in 0..2 {
+            let batch = jobs.backlog.next_batch(Instant::now());
+            jobs.backlog.put_back(batch, Vec::new(), Instant::now());
+        }
+        tokio::time::advance(TIMEOUT / 10).await;
+        jobs.next_batch();
+        assert!(matches!(jobs.jobs[0].1.try_recv(), Ok(Err(_))));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_acquire_behind_a_blocked_key_can_be_withdrawn() {
+        let mut jobs = Numbered::new();
+        jobs.push(Action::Release, 0, false);
+        let batch = jobs.backlog.next_batch(Instant::now());
+        jobs.backlog.put_back(batch, Vec::new(), Instant::now());
+        let acquire = jobs.push(Action::Acquire, 0, false);
+        assert!(jobs.next_batch().is_empty() && jobs.leave(acquire));
+        tokio::time::advance(TIMEOUT / 10).await;
+        assert_eq!(jobs.next_batch(), [0]);
     }
 
     #[tokio::test(start_paused = true)]

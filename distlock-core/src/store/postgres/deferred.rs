@@ -2,8 +2,8 @@
 //!
 //! If a caller leaves before its turn, the oldest of the other callers are about to leave too. In arrival order, every
 //! grant would then come too late, and the callers' retries would keep the backlog that long forever. So from then until
-//! the backlog is gone, acquires are *deferred*: they only get the room that the other operations leave in a batch. That
-//! room goes to the newest acquires if a caller has left since the previous batch, and otherwise to the oldest.
+//! the backlog is gone, acquires are *deferred*: the other operations go first, and acquires fill the rest of each batch.
+//! Those are the newest acquires if a caller has left since the previous batch, and otherwise the oldest.
 //!
 //! A batch takes time in proportion to the jobs that have arrived since the previous one. Sorting or scanning the whole
 //! backlog for each batch would lower the capacity just when it is needed.
@@ -17,6 +17,10 @@ use super::{
     operation::KeyId,
 };
 use crate::util::sys::HashMap;
+
+/// How many places of a batch are reserved for deferred acquires, so that a hot key or steady reads cannot starve them. It
+/// is less than half, so that a backlog of releases shrinks although each grant adds one.
+const RESERVED_PLACES: usize = MAX_BATCH_LEN / 4;
 
 /// When a job started to wait, and a number that breaks ties.
 type Rank = (Instant, u64);
@@ -38,7 +42,7 @@ impl Deferred {
     pub(super) fn choose_batch(&mut self, queue: &mut VecDeque<Job>, has_caller_left: bool) {
         let is_wanted = |job: &Job| !job.operation.is_withdrawn();
         let mut chosen: Vec<Job> = Vec::new();
-        while chosen.len() < MAX_BATCH_LEN
+        while chosen.len() + self.len().min(RESERVED_PLACES) < MAX_BATCH_LEN
             && let Some(job) = queue.pop_front()
         {
             if !is_wanted(&job) {

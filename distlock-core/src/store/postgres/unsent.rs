@@ -2,32 +2,36 @@
 //!
 //! Sending such an acquire would cost two operations, because it has to be released too.
 
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Weak, atomic::Ordering::Relaxed};
 
-use crate::{store::cache::SweptMap, types::token::OwnerToken, util::sync::Mutex};
+use crate::{
+    store::cache::SweptMap,
+    types::token::OwnerToken,
+    util::sync::{AtomicU8, Mutex},
+};
 
 /// Each owner's latest acquire.
 ///
 /// An acquire's future does not remove its entry, because a forked child may drop that future while the mutex is locked.
 #[derive(Default)]
 pub(super) struct Unsent {
-    acquires: Mutex<SweptMap<OwnerToken, Weak<OnceLock<Decision>>>>,
+    acquires: Mutex<SweptMap<OwnerToken, Weak<AtomicU8>>>,
 }
 
 /// Whether an acquire is sent or withdrawn. The worker and the caller race to decide that, and the first decision stands.
+///
+/// The decision guards no other memory, so relaxed ordering is enough.
 #[derive(Clone)]
-pub(super) struct Fate(Arc<OnceLock<Decision>>);
+pub(super) struct Fate(Arc<AtomicU8>);
 
-#[derive(PartialEq, Eq)]
-enum Decision {
-    Sent,
-    Withdrawn,
-}
+const UNDECIDED: u8 = 0;
+const SENT: u8 = 1;
+const WITHDRAWN: u8 = 2;
 
 impl Unsent {
     /// Adds an acquire that is about to be submitted.
     pub(super) fn add(&self, owner: OwnerToken) -> Fate {
-        let decision = Arc::default();
+        let decision = Arc::new(AtomicU8::new(UNDECIDED));
         self.acquires.lock().insert(owner, Arc::downgrade(&decision), |other| other.strong_count() == 0);
         Fate(decision)
     }
@@ -35,18 +39,19 @@ impl Unsent {
     /// Withdraws the owner's latest acquire. Returns `false` if it may have been sent, or has failed.
     pub(super) fn withdraw(&self, owner: &OwnerToken) -> bool {
         let decision = self.acquires.lock().values.remove(owner).and_then(|decision| decision.upgrade());
-        decision.is_some_and(|decision| decision.set(Decision::Withdrawn).is_ok())
+        decision
+            .is_some_and(|decision| decision.compare_exchange(UNDECIDED, WITHDRAWN, Relaxed, Relaxed).is_ok())
     }
 }
 
 impl Fate {
     /// Returns whether the acquire may be sent. If so, it can no longer be withdrawn.
     pub(super) fn claim(&self) -> bool {
-        *self.0.get_or_init(|| Decision::Sent) == Decision::Sent
+        self.0.compare_exchange(UNDECIDED, SENT, Relaxed, Relaxed) != Err(WITHDRAWN)
     }
 
     pub(super) fn is_withdrawn(&self) -> bool {
-        self.0.get() == Some(&Decision::Withdrawn)
+        self.0.load(Relaxed) == WITHDRAWN
     }
 }
 

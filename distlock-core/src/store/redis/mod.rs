@@ -128,7 +128,8 @@ macro_rules! key_operations {
         fn done(&self, key: &Key) -> StoreFuture<Option<Done>> {
             // This can be a call's first request, and only its timeout reveals a dead connection or primary. If it were
             // dropped with its caller, callers with a shorter timeout would never get past that fault.
-            Box::pin($crate::runtime::detached(self.run(key, KeyOp::done)))
+            let read = tracing::Instrument::in_current_span(self.run(key, KeyOp::done));
+            Box::pin($crate::runtime::detached($crate::telemetry::with_current_subscriber(read)))
         }
 
         fn acquire_unless_done(
