@@ -6,8 +6,10 @@ use std::{
 };
 
 use futures_util::{StreamExt, future::join_all};
-use test_support::{RedisServer, eventually, example, free_port, in_time};
-use tokio::net::TcpStream;
+use test_support::{
+    Callers, DelayingProxy, Delays, RedisServer, Traffic, eventually, example, free_port, in_time,
+};
+use tokio::{net::TcpStream, time::sleep};
 
 const README: &str = include_str!("../../../README.md");
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -65,6 +67,25 @@ async fn two_requests_get_the_statuses_shown_with_and_without_a_server() {
         statuses.sort_by(|one, other| other.cmp(one));
         assert_eq!(statuses, block(2).lines().collect::<Vec<_>>());
     }
+}
+
+#[tokio::test]
+async fn the_program_serves_again_after_an_outage_of_a_distant_server_under_steady_requests() {
+    let (mut server, round_trip) = (RedisServer::start(), Duration::from_millis(60));
+    let delays = Delays { round_trip, connect: round_trip, ..Delays::default() };
+    let far = DelayingProxy::to(server.port(), delays).await;
+    let program = Program::start(Some(far.url())).await;
+    let (client, port) = (program.client.clone(), program.port);
+    let traffic = Traffic::start(Callers::patient(100), move |order| {
+        let response = client.post(format!("http://127.0.0.1:{port}/orders/{order}")).send();
+        async { response.await.is_ok_and(|response| response.status().is_success()) }
+    });
+
+    server.stop();
+    sleep(Duration::from_millis(2500)).await;
+    server.start_again();
+    println!("The README's program: {}", traffic.recovery(Duration::from_secs(1)).await);
+    assert!(traffic.calls().failed > 0);
 }
 
 /// Sends the README's request, and returns the commands that Redis receives for its key.

@@ -1,5 +1,5 @@
 //! What the tests, the soaks and the benchmarks of distlock share: real Redis and PostgreSQL servers, a proxy
-//! in front of them, and bounded waiting.
+//! in front of them, steady traffic, and bounded waiting.
 //!
 //! The crate does not depend on distlock: a change of distlock does not rebuild it.
 
@@ -20,6 +20,7 @@ mod schemas;
 mod scratch;
 mod sentinels;
 mod temp_dir;
+mod traffic;
 mod wait;
 
 pub use cluster_faults::Role;
@@ -38,4 +39,5 @@ pub use schemas::{VERSION_1, VERSION_2, VERSION_3};
 pub use scratch::{NOBODY, unprivileged, user_id};
 pub use sentinels::Watched;
 pub use temp_dir::TempDir;
+pub use traffic::{Callers, Calls, Recovery, Traffic};
 pub use wait::{eventually, in_time};
