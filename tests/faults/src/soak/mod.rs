@@ -135,9 +135,11 @@ struct Soak<'a> {
 }
 
 impl Soak<'_> {
-    /// Starts a worker process, which is this program again.
+    /// Starts a worker process, which is this program again. If `DISTLOCK_SOAK_OLD_WORKER` has the path of this program as an
+    /// earlier commit builds it, every other worker is that one.
     fn worker(&self, url: &str, number: u64) -> io::Result<Child> {
-        let mut worker = Command::new(std::env::current_exe()?);
+        let old = std::env::var_os("DISTLOCK_SOAK_OLD_WORKER").filter(|_| number % 2 == 1);
+        let mut worker = Command::new(old.unwrap_or(std::env::current_exe()?.into()));
         worker.args(["worker", url]).arg(self.directory.join("record")).arg((self.seed + number).to_string());
         worker.args(self.load.to_words()).stdin(Stdio::piped()).spawn()
     }
