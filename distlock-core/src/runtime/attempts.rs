@@ -113,12 +113,13 @@ impl<T> Drop for Leader<T> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
+    use std::sync::atomic::Ordering::SeqCst;
 
     use futures_util::{FutureExt, future::join_all};
     use tokio::time::{Instant, sleep};
 
     use super::*;
+    use crate::util::sync::AtomicU32;
 
     const MAX_WAIT: Duration = Duration::from_millis(1000);
 
