@@ -7,7 +7,8 @@ use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
 const WAIT: &str = "to wait for the lock, use `distlock run KEY --wait DURATION -- COMMAND`";
 const TIMEOUT: &str =
     "use `--wait DURATION` to limit the wait for the lock, or `--max-hold DURATION` to limit the run time";
-const SHELL: &str = "to run a string in a shell, use `distlock run KEY -- sh -c 'COMMAND'`";
+const SHELL: &str = "put shell commands in a Bash script that starts with `set -eo pipefail`, and use \
+                     `distlock run KEY -- ./SCRIPT`";
 const URL: &str = "to specify the store, use `--url URL`";
 const UNLOCK: &str = "`distlock run` releases its lock when the command exits; to force-unlock a key, use \
                       `distlock break KEY`, and to let a completed job run again, use `distlock forget KEY`";
