@@ -8,7 +8,8 @@
 //! ```
 //!
 //! An event that has been handled, by this delivery or an earlier one, gets 200. If the sender must retry, it gets
-//! 503: another delivery is in progress or has crashed, the warehouse has failed, or Redis is unavailable.
+//! 503: another delivery is in progress or has crashed, the warehouse has failed, or Redis is unavailable. An event
+//! with an empty ID gets 400.
 //!
 //! Environment variables: `WEBHOOK_TOKEN` is the secret shared with the sender, `DISTLOCK_URL` selects the
 //! store (default: in memory), `PORT` sets the port (default: 3000), and `WAREHOUSE_URL` receives the orders
@@ -39,8 +40,12 @@ struct Event {
     order_id: u64,
 }
 
-/// Every error gets a 5xx, even a busy key, because some senders do not retry the 409 of a `LockError`.
+/// Every failure of `handle` gets a 5xx, even a busy key, because some senders do not retry the 409 of a `LockError`.
 async fn receive(State(app): State<Arc<App>>, Json(event): Json<Event>) -> StatusCode {
+    // All events without an ID would share one key, so only the first would be handled.
+    if event.id.is_empty() {
+        return StatusCode::BAD_REQUEST;
+    }
     match handle(app, event).await {
         Ok(()) => StatusCode::OK,
         Err(error) => {

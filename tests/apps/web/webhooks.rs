@@ -43,14 +43,18 @@ impl Deployment {
         Self { instances, shipments, server }
     }
 
-    /// Starts a delivery of the event. The task returns the response's status, or 0 if there is none.
     fn deliver(&self, instance: usize, token: &str) -> JoinHandle<u16> {
+        self.deliver_event(instance, token, EVENT)
+    }
+
+    /// Starts a delivery. The task returns the response's status, or 0 if there is none.
+    fn deliver_event(&self, instance: usize, token: &str, event: &'static str) -> JoinHandle<u16> {
         let request = reqwest::Client::new()
             .post(format!("{}/webhooks", self.instances[instance].address))
             .header("x-webhook-token", token)
             .header("content-type", "application/json")
             .timeout(SOON)
-            .body(EVENT);
+            .body(event);
         tokio::spawn(async { request.send().await.map_or(0, |response| response.status().as_u16()) })
     }
 
@@ -86,6 +90,13 @@ async fn an_event_is_acknowledged_only_after_it_has_been_handled() {
 
     deployment.server.stop();
     assert_eq!(deployment.status(0).await, 503);
+}
+
+#[tokio::test]
+async fn an_event_with_an_empty_id_is_rejected() {
+    let deployment = Deployment::start().await;
+    assert_eq!(deployment.deliver_event(0, "secret", r#"{"id": "", "order_id": 42}"#).await.unwrap(), 400);
+    assert!(deployment.shipments.is_empty());
 }
 
 #[tokio::test]
