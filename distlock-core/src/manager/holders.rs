@@ -50,7 +50,7 @@ impl LockManager {
     /// # let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     /// # runtime.block_on(example()).unwrap();
     /// ```
-    #[doc(alias("who", "is_locked", "health check"))]
+    #[doc(alias("who", "health check"))]
     pub async fn inspect(&self, key: impl AsRef<str>) -> Result<Option<Holder>, LockError> {
         let key = self.key(key.as_ref())?;
         let response = send_with_retries(|| self.state().store.inspect(&key)).await;
@@ -60,7 +60,7 @@ impl LockManager {
     /// Returns all holders of a semaphore, ordered by [permit](crate::LockRequest::permits) number.
     ///
     /// A plain lock has at most one holder. As with [`inspect`](Self::inspect), a free key's completion
-    /// record counts as a holder.
+    /// record counts as a holder, so a key is only locked if a holder's `kind` is not [`Done`](crate::HolderKind::Done).
     ///
     /// # Errors
     /// The same as [`inspect`](Self::inspect).
@@ -81,6 +81,7 @@ impl LockManager {
     /// # let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     /// # runtime.block_on(example()).unwrap();
     /// ```
+    #[doc(alias = "is_locked")]
     pub async fn inspect_all(&self, key: impl AsRef<str>) -> Result<Vec<Holder>, LockError> {
         let key = self.key(key.as_ref())?;
         let response = send_with_retries(|| self.state().store.inspect_all(&key)).await;
@@ -158,6 +159,10 @@ impl LockManager {
     /// but is not notified if renewal is off. Use [fencing tokens](crate::FencingToken) to reject its writes.
     /// `distlock::guide::monitoring` has more on breaking locks.
     ///
+    /// **Test the holder's `kind` first.** Once a call with [`once`](crate::LockRequest::once) has finished, `inspect`
+    /// returns its completion record, as a holder of kind [`Done`](crate::HolderKind::Done). This method deletes such a
+    /// record, so the work can run again.
+    ///
     /// # Edge cases
     /// - A waiter that took over the lease directly, with [`fair(false)`](crate::LockRequest::fair), counts
     ///   as the same holder.
@@ -181,7 +186,8 @@ impl LockManager {
     /// # async fn example() -> Result<(), distlock::LockError> {
     /// let manager = distlock::LockManager::in_memory();
     /// let _hangs = manager.lock("order:42").acquire().await?;
-    /// if let Some(holder) = manager.inspect("order:42").await? {
+    /// let holder = manager.inspect("order:42").await?;
+    /// if let Some(holder) = holder.filter(|holder| holder.kind != distlock::HolderKind::Done) {
     ///     assert!(manager.break_lock(&holder).await?);
     ///     let _successor = manager.lock("order:42").acquire().await?;
     ///     assert!(!manager.break_lock(&holder).await?); // the successor is not affected

@@ -29,9 +29,9 @@ impl LockGuard {
     ///   that has already run a query. Only a lock that just encloses the check is [skipped](Self::commit) instead.
     /// - **It sets the transaction's idle timeout** to this lock's TTL, which also applies to the caller.
     ///
-    /// For a function with `once`, begin a nested transaction and use [`commit_done`](Self::commit_done) instead. Each
-    /// such call keeps an entry in the server's lock table until the outer transaction ends, so thousands of them need a
-    /// higher `max_locks_per_transaction`.
+    /// For a function with `once`, begin a nested transaction instead, make all writes in it, and pass it to
+    /// [`commit_done`](Self::commit_done) last. Each such call keeps an entry in the server's lock table until the outer
+    /// transaction ends, so thousands of them need a higher `max_locks_per_transaction`.
     ///
     /// # Errors
     /// The same as [`commit`](Self::commit). An error from the server aborts the transaction.

@@ -6,9 +6,11 @@ use distlock::{LockManager, MemoryStore};
 
 mod cache;
 mod consumer;
+mod savepoint;
 mod semaphores;
 mod traffic;
 mod transfer;
+mod transfer_row;
 mod webhook;
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -1,4 +1,5 @@
-//! The diesel-async code of `docs/postgres.md` loses its lease in the middle of a transaction, and is called again.
+//! The diesel-async code of `docs/postgres.md` loses its lease or times out in the middle of a transaction, and is
+//! called again.
 
 use std::time::Duration;
 
@@ -71,7 +72,11 @@ impl Bank {
 }
 
 mod with_bb8 {
-    use super::{AsyncDieselConnectionManager, Bank, LockError};
+    use std::fs::{self, File};
+
+    use test_support::TempDir;
+
+    use super::{AsyncDieselConnectionManager, Bank, LockError, SOON, eventually};
 
     include!("recipe.rs");
 
@@ -103,6 +108,44 @@ mod with_bb8 {
         let error = bank.call(pay_interest(&pool, "2026-12")).await.unwrap_err();
         assert!(matches!(error.downcast_ref(), Some(LockError::AlreadyDone { .. })), "{error}");
         assert_eq!(bank.balance().await, 202);
+    }
+
+    #[tokio::test]
+    async fn deposits_with_an_idempotency_key_are_stored_once_and_log_no_warning() {
+        let bank = Bank::start().await;
+        let (pool, directory) = (pool(&bank, 1).await, TempDir::new());
+        let log = directory.path().join("log");
+        let warnings = tracing_subscriber::fmt().with_max_level(tracing::Level::WARN);
+        let _default =
+            tracing::subscriber::set_default(warnings.with_writer(File::create(&log).unwrap()).finish());
+        for key in ["a", "a", "b"] {
+            bank.call(deposit_once(&pool, 1, key, 100)).await.unwrap();
+        }
+        assert_eq!(bank.balance().await, 200);
+        assert_eq!(fs::read_to_string(log).unwrap(), "");
+    }
+
+    #[tokio::test]
+    async fn a_retry_succeeds_after_a_timeout_during_the_commit() {
+        const SLOW_COMMIT: &str = "
+            CREATE FUNCTION slow_commit() RETURNS trigger LANGUAGE plpgsql
+                AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN NULL; END';
+            CREATE CONSTRAINT TRIGGER slow_commit AFTER UPDATE ON accounts INITIALLY DEFERRED
+                FOR EACH ROW EXECUTE FUNCTION slow_commit();
+            SELECT pg_advisory_lock(1)";
+        const IS_COMMITTING: &str =
+            "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE query = 'COMMIT' AND wait_event = 'advisory')";
+        let bank = Bank::start().await;
+        let (pool, disk) = (pool(&bank, 2).await, bank.server.client().await);
+        disk.batch_execute(SLOW_COMMIT).await.unwrap();
+        tokio::select! {
+            result = bank.call(deposit_once(&pool, 1, "a", 100)) => panic!("the commit was not slow: {result:?}"),
+            () = eventually(SOON, || bank.server.value(IS_COMMITTING)) => {}
+        }
+        drop(disk);
+        eventually(SOON, async || bank.balance().await == 100).await;
+        bank.call(deposit_once(&pool, 1, "a", 100)).await.unwrap();
+        assert_eq!(bank.balance().await, 100);
     }
 }
 

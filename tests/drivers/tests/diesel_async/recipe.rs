@@ -24,6 +24,19 @@ async fn deposit(pool: &Pool<AsyncPgConnection>, id: i64, cents: i64) -> Result<
     .await
 }
 
+#[distributed_lock(key = "deposit:{id}:{key}", once = "24h", wait = "5s", replay = "{cents}", guard = lock)]
+#[distributed_lock(key = "account:{id}", wait = "5s")]
+async fn deposit_once(pool: &Pool<AsyncPgConnection>, id: i64, key: &str, cents: i64) -> Result<(), Error> {
+    let mut db = pool.get().await?;
+    db.transaction::<_, Error, _>(async move |tx| {
+        let update = sql_query("UPDATE accounts SET cents = cents + $2 WHERE id = $1");
+        update.bind::<BigInt, _>(id).bind::<BigInt, _>(cents).execute(tx).await?;
+        sql_query("SELECT distlock.done($1, 'null')").bind::<Text, _>(lock.done_ticket()).execute(tx).await?;
+        Ok(())
+    })
+    .await
+}
+
 #[distributed_lock(key = "interest:{month}", once = "40d", wait = "1h", guard = lock)]
 async fn pay_interest(pool: &Pool<AsyncPgConnection>, month: &str) -> Result<(), Error> {
     let mut db = pool.get().await?;

@@ -82,6 +82,12 @@ async fn work_that_hangs_is_requeued_after_max_hold() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn work_that_takes_longer_than_max_hold_never_finishes() {
+    let history = consume(LockManager::in_memory(), "takes two minutes").await;
+    assert_eq!((history.deliveries, history.is_acknowledged), (DELIVERY_LIMIT, false));
+}
+
+#[tokio::test(start_paused = true)]
 async fn work_that_panics_is_requeued() {
     assert_eq!(consume(LockManager::in_memory(), "panics once").await, acknowledged(2, 1));
 }

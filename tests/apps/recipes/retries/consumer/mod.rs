@@ -37,6 +37,7 @@ async fn process(body: String) -> Result<(), Error> {
     println!("starts the work");
     match &*body {
         "always fails" => return Err(io::Error::other("a bad row").into()),
+        "takes two minutes" => sleep(Duration::from_secs(120)).await,
         "hangs once" if is_first_run => pending().await,
         "panics once" if is_first_run => panic!("a bad row"),
         _ => match body.strip_prefix("waits for ") {
