@@ -121,7 +121,7 @@ mod tests {
     use super::*;
     use crate::util::sync::AtomicU32;
 
-    const MAX_WAIT: Duration = Duration::from_millis(1000);
+    const MAX_WAIT: Duration = Duration::from_secs(1);
 
     /// Numbers its attempts from 1.
     #[derive(Clone, Default)]

@@ -102,8 +102,9 @@ impl Service {
             received.fetch_add(1, SeqCst);
             let call = with_manager(locks.clone(), convert(files.input(number), files.output(number)));
             async move {
-                let _running = running;
-                call.await.map_or(StatusCode::SERVICE_UNAVAILABLE, |()| StatusCode::OK)
+                let result = call.await;
+                drop(running);
+                result.map_or(StatusCode::SERVICE_UNAVAILABLE, |()| StatusCode::OK)
             }
         });
         Self { address, handlers, requests }

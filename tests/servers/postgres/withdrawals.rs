@@ -223,11 +223,9 @@ impl Store for Counted {
             counts.sent_in_background.fetch_add(1, SeqCst);
             return release;
         }
-        Box::pin(
-            release.inspect(move |reply| {
-                _ = counts.confirmed_on_runtime.fetch_add(reply.is_ok().into(), SeqCst)
-            }),
-        )
+        Box::pin(release.inspect(move |reply| {
+            counts.confirmed_on_runtime.fetch_add(reply.is_ok().into(), SeqCst);
+        }))
     }
 
     fn inspect(&self, key: &Key) -> StoreFuture<Option<Holder>> {

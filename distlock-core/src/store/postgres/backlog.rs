@@ -368,13 +368,13 @@ mod tests {
     async fn the_newest_acquires_only_go_first_while_callers_are_leaving() {
         let mut jobs = Numbered::new();
         jobs.push_acquires(400);
-        assert_eq!(jobs.next_batch(), Vec::from_iter(0..64));
+        assert_eq!(jobs.next_batch(), (0..64).collect::<Vec<_>>());
         assert!(jobs.leave(64) && jobs.leave(399));
         let mut newest = jobs.next_batch();
         newest.sort_unstable();
-        assert_eq!(newest, Vec::from_iter(335..399));
+        assert_eq!(newest, (335..399).collect::<Vec<_>>());
         jobs.push_acquires(100);
-        assert_eq!(jobs.next_batch(), Vec::from_iter(65..129));
+        assert_eq!(jobs.next_batch(), (65..129).collect::<Vec<_>>());
     }
 
     #[tokio::test(start_paused = true)]
