@@ -5,6 +5,7 @@ use test_support::RedisServer;
 use crate::{
     SOON,
     process::{distlock, distlock_at, outcome, refusing_port},
+    scene::{Scene, Store},
 };
 
 #[tokio::test]
@@ -147,13 +148,16 @@ async fn the_tip_names_each_flag_of_flock_that_can_be_left_out() {
 }
 
 #[tokio::test]
-async fn the_command_in_the_tip_for_a_shell_string_works() {
-    let error = outcome(&mut distlock(&["run", "k", "-c", "echo a && echo b"])).await.stderr;
-    let words = error.split('`').nth(1).unwrap().split(' ').skip(1);
-    let arguments: Vec<_> =
-        words.map(|word| if word == "'COMMAND'" { "echo a && echo b" } else { word }).collect();
-    let outcome = outcome(&mut distlock_at("memory://", &arguments)).await;
-    assert_eq!((outcome.status, &*outcome.stdout), (0, "a\nb\n"), "{}", outcome.stderr);
+async fn the_script_in_the_tip_for_a_shell_string_does_not_record_a_failed_pipe() {
+    let tip = outcome(&mut distlock(&["run", "k", "-c", "echo a | cat"])).await.stderr;
+    let quoted: Vec<_> = tip.split('`').skip(1).step_by(2).collect();
+    let (first_line, command) = (quoted[0], quoted[1].replace("KEY", "KEY --once 1h"));
+    let scene = Scene::new(Store::Redis);
+    for (pipe, status, output) in [("false | cat", 1, ""), ("echo a | cat", 0, "a\n")] {
+        scene.write("SCRIPT", &format!("{first_line}\n{pipe}"));
+        let outcome = scene.call(&command).await;
+        assert_eq!((outcome.status, &*outcome.stdout), (status, output), "{}", outcome.stderr);
+    }
 }
 
 #[tokio::test]
