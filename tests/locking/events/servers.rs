@@ -1,9 +1,15 @@
 //! Events about servers that weaken a promise or a wait queue.
 
-use std::time::Duration;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
+    time::Duration,
+};
 
 use distlock::LockManager;
-use test_support::{RedisServer, eventually};
+use test_support::{RedisServer, RewritingProxy, Words, eventually};
 use tracing::Level;
 
 use super::{recorder::Recorder, run};
@@ -40,6 +46,37 @@ fn refused_wait_queues_are_reported_and_so_is_their_return() {
     assert!(refused.field("error").contains("`+zadd`"), "{refused:?}");
     let [back] = &recorder.events("wait queues are available again")[..] else { panic!("one event") };
     assert_eq!(back.level, Level::INFO);
+}
+
+#[test]
+fn a_lack_of_resp3_is_reported_once_and_so_is_its_end() {
+    let (recorder, _guard) = Recorder::start();
+    let server = RedisServer::start();
+    run(async {
+        let has_resp3 = Arc::new(AtomicBool::new(false));
+        let passes = Arc::clone(&has_resp3);
+        let rewrite = move |words: Words| {
+            if words[0] != b"HELLO" || passes.load(SeqCst) { words } else { Words::new() }
+        };
+        let proxy = RewritingProxy::to(server.port(), rewrite).await;
+        let locks = long_timeouts::connect(proxy.url()).await.unwrap();
+        std::mem::forget(locks.lock("k").acquire().await.unwrap());
+        wait(&locks).await;
+        server.close_connections().await;
+        wait(&locks).await;
+        has_resp3.store(true, SeqCst);
+        eventually(POLLING, async || {
+            wait(&locks).await;
+            recorder.has("wait queues are available again")
+        })
+        .await;
+        wait(&locks).await;
+    });
+    let polling = recorder.events("failed to connect with RESP3; falling back to polling");
+    let [polling] = &polling[..] else { panic!("one event: {polling:?}") };
+    assert_eq!(polling.level, Level::WARN);
+    assert!(polling.field("server").starts_with("127.0.0.1:"), "{polling:?}");
+    assert_eq!(recorder.events("wait queues are available again").len(), 1);
 }
 
 #[test]

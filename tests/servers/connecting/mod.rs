@@ -32,6 +32,7 @@ mod outages;
 mod own_clients;
 mod proxies;
 mod refusals;
+mod resp3_fallback;
 mod sentinels;
 mod set_up;
 #[cfg(target_os = "linux")]

@@ -211,6 +211,11 @@ impl Store for QuorumStore {
         })
     }
 
+    fn end_requests(&self) -> StoreFuture<()> {
+        let nodes = join_all(self.quorum.nodes.iter().map(|node| node.store.end_requests()));
+        Box::pin(async { nodes.await.into_iter().collect() })
+    }
+
     /// Completes when the key changes on any node where it is held.
     ///
     /// Nodes where the key is already free at the first poll are ignored. Otherwise the waiter would retry

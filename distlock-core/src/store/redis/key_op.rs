@@ -54,8 +54,9 @@ pub(super) struct Seen {
     pub(super) without_queue: TtlCache<Option<Key>, ()>,
     /// The latest queue entry of each writer that polls while readers hold its key, by the start of its wait.
     pub(super) announced_writers: TtlCache<(Key, Instant), String>,
-    /// Whether these events have been logged: a rejected wait queue, and another library that uses a key.
+    /// Whether these events have been logged: a rejected wait queue, a lack of RESP3, and another library that uses a key.
     pub(super) is_refusal_reported: AtomicBool,
+    pub(super) is_resp2_reported: AtomicBool,
     pub(super) is_foreign_holder_reported: AtomicBool,
     pub(super) permits: PermitHints,
 }

@@ -90,6 +90,7 @@ macro_rules! key_operations {
         ) -> StoreFuture<Acquired> {
             self.run(key, move |op| async move {
                 op.may_grant()?;
+                op.connection.wait_for_predecessor().await;
                 Ok(op.take_fenced(AcquireArgs { owner, ttl, fenced: true }, Some(proposal)).await?.0)
             })
         }
@@ -437,6 +438,11 @@ impl<C: Connector> Store for RedisStore<C> {
     fn diagnose(&self) -> DiagnosisFuture {
         let inner = Arc::clone(&self.inner);
         Box::pin(async move { Diagnosis::new(vec![inner.preflight.diagnose(&inner).await]) })
+    }
+
+    fn end_requests(&self) -> StoreFuture<()> {
+        self.inner.connections.set_shut_down(true);
+        Box::pin(std::future::ready(Ok(())))
     }
 
     fn list(&self, namespace: &str, prefix: &str) -> HolderPages {

@@ -45,6 +45,9 @@ impl KeyOp {
         ttl: Duration,
         will_wait: bool,
     ) -> Result<Acquired> {
+        if self.connection.has_predecessor() {
+            Box::pin(self.connection.wait_for_predecessor()).await;
+        }
         // Only the queue script knows whether earlier waiters have a claim to a free key.
         let must_queue = will_wait && self.was_held();
         if must_queue || self.is_moving() || self.may_grant().is_err() {

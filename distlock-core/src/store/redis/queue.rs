@@ -101,6 +101,29 @@ impl Inner {
             && !self.is_queue_denied(Some(key))
     }
 
+    /// Logs once that waiters poll for lack of RESP3. On a supplied connection, they always poll.
+    fn on_waiter_without_channel(&self) {
+        if self.preflight.server.is_custom_connection {
+            return;
+        }
+        // If a manager has shut down, this waiter belongs to another one that shares the store.
+        self.connections.set_shut_down(false);
+        if !self.seen.is_resp2_reported.swap(true, Relaxed) {
+            events::resp3_unavailable(self.preflight.address());
+        }
+    }
+
+    /// Logs the end of polling, if its start was logged.
+    fn on_waiter_queued(&self) {
+        let is_resp2_reported = &self.seen.is_resp2_reported;
+        let has_resp3_again = is_resp2_reported.load(Relaxed)
+            && !self.connections.any_lacks_resp3()
+            && is_resp2_reported.swap(false, Relaxed);
+        if self.seen.is_refusal_reported.swap(false, Relaxed) || has_resp3_again {
+            events::queues_restored();
+        }
+    }
+
     fn is_queue_denied(&self, key: Option<&Key>) -> bool {
         self.seen.without_queue.get(&key.cloned(), Instant::now).is_some()
     }
@@ -115,6 +138,9 @@ impl KeyOp {
     /// Acquires the key. If it is held and `waits` is set, the owner joins the wait queue.
     pub(super) async fn acquire(self, args: AcquireArgs, waits: Option<Enqueue>) -> Result<Acquired> {
         self.may_grant()?;
+        if self.connection.has_predecessor() {
+            Box::pin(self.connection.wait_for_predecessor()).await;
+        }
         // A contended request is recorded when it joins the queue, or falls back to polling.
         if !waits.is_some_and(|enqueue| enqueue.contended) {
             self.waiters().before_plain_request(&args.owner);
@@ -221,11 +247,14 @@ impl KeyOp {
                 store.record_queue_denied(None);
             }
         }
-        if self.has_queue()
-            && let Some(channel) = &self.connection.channel
-            && let Some(reply) = self.unless_queue_denied(self.enqueue(args, since, channel).await)
-        {
-            return reply;
+        if self.has_queue() {
+            if let Some(channel) = &self.connection.channel {
+                if let Some(reply) = self.unless_queue_denied(self.enqueue(args, since, channel).await) {
+                    return reply;
+                }
+            } else {
+                store.on_waiter_without_channel();
+            }
         }
         // Fall back to polling. If the owner was queued before, it may already hold the lock through a
         // hand-over of unknown age, so a grant must be confirmed.
@@ -276,9 +305,7 @@ impl KeyOp {
         }
         // Without a subscription, releases would skip the owner's entry.
         subscribed?;
-        if self.store.seen.is_refusal_reported.swap(false, Relaxed) {
-            events::queues_restored();
-        }
+        self.store.on_waiter_queued();
         Ok(reply)
     }
 

@@ -183,6 +183,11 @@ impl Store for ClusterStore {
         })
     }
 
+    fn end_requests(&self) -> StoreFuture<()> {
+        let nodes = join_all(self.servers.primaries().iter().map(|node| node.end_requests()));
+        Box::pin(async { nodes.await.into_iter().collect() })
+    }
+
     /// Lists the primaries one at a time. A key whose slot moves during the listing may be missed or listed
     /// twice.
     fn list(&self, namespace: &str, prefix: &str) -> HolderPages {

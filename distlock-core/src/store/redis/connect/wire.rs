@@ -12,7 +12,8 @@ use std::{
     future::{pending, poll_fn},
     mem::take,
     pin::pin,
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::{Arc, Weak, atomic::Ordering::Relaxed},
+    time::Duration,
 };
 
 use futures_util::FutureExt;
@@ -56,6 +57,8 @@ pub(crate) struct Connection {
     pub(crate) channel: Option<Arc<Channel>>,
     /// Shared with the connections of the pool, which reach the same server.
     pub(in super::super) scripts: Arc<SentScripts>,
+    /// The RESP2 connection that this one has replaced, while commands are still in flight there.
+    pub(super) predecessor: Weak<Self>,
     /// Discards this connection, so that the next operation on its runtime reconnects.
     pub(crate) discard: Arc<dyn Fn() + Send + Sync>,
     pub(super) _follows_sentinels: Option<SwitchListener>,
@@ -83,6 +86,7 @@ impl Connection {
             pool: None,
             channel: None,
             scripts: Arc::default(),
+            predecessor: Weak::new(),
             discard: Arc::new(|| {}),
             _follows_sentinels: None,
         }
@@ -93,6 +97,23 @@ impl Connection {
     pub(crate) fn with_pooled(&self, pooled: MultiplexedConnection) -> Arc<Self> {
         let (discard, scripts) = (Arc::clone(&self.discard), Arc::clone(&self.scripts));
         Arc::new(Self { scripts, discard, ..Self::unmanaged(pooled) })
+    }
+
+    pub(in super::super) fn has_predecessor(&self) -> bool {
+        self.predecessor.strong_count() > 0
+    }
+
+    /// Waits for the commands on the connection that this one has replaced.
+    ///
+    /// An acquire must not overtake the background release that was sent just before it, or it would find its key busy.
+    /// Only acquires wait, because a background release has to be sent in its first poll.
+    pub(in super::super) async fn wait_for_predecessor(&self) {
+        let Some(IdleMonitor { route, created_at, .. }) = &self.idle_monitor else { return };
+        // A command whose future is no longer polled keeps its connection forever.
+        let deadline = *created_at + route.settings.common.response_timeout;
+        while self.has_predecessor() && Instant::now() < deadline {
+            sleep(Duration::from_millis(1)).await;
+        }
     }
 
     /// Replaces the connection, and discards the replies to all commands that are in flight on it.
