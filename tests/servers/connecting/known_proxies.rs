@@ -1,9 +1,12 @@
 //! Proxies and managed services that people use, or mocks that reply in their words.
 
-use std::time::Duration;
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
-use distlock::{CheckState, CheckSubject};
-use test_support::{RedisServer, RewritingProxy, Words, eventually, in_time};
+use distlock::{CheckState, CheckSubject, LockError, StoreErrorKind};
+use test_support::{Proxy, RedisServer, RewritingProxy, Words, eventually, in_time};
 use tokio::time::sleep;
 
 use super::{SOON, works};
@@ -64,34 +67,140 @@ async fn locks_work_on_a_mock_of_elasticache_serverless() {
     assert!(diagnosis.servers[0].rights.iter().all(|right| right.is_allowed), "{diagnosis}");
 }
 
+/// The outage of a mock's server.
+#[derive(Clone, Default)]
+struct Outage(Arc<Mutex<Option<Failure>>>);
+
+struct Failure {
+    reply: &'static str,
+    /// Whether the server runs a `SET` although the proxy reports an error.
+    runs_set: bool,
+    replies: u32,
+}
+
+impl Outage {
+    fn begin(&self, reply: &'static str, runs_set: bool) {
+        *self.0.lock().unwrap() = Some(Failure { reply, runs_set, replies: 0 });
+    }
+
+    async fn end_after(&self, replies: u32) {
+        eventually(SOON, async || self.0.lock().unwrap().as_ref().unwrap().replies >= replies).await;
+        *self.0.lock().unwrap() = None;
+    }
+
+    /// Passes a command on, or fails it during the outage. Both proxies respond to `PING` themselves.
+    fn forward(&self, words: Words) -> Words {
+        let mut outage = self.0.lock().unwrap();
+        let Some(failure) = outage.as_mut().filter(|_| words[0] != b"PING") else { return words };
+        failure.replies += 1;
+        let mut error = RewritingProxy::error(failure.reply);
+        if failure.runs_set && words[0] == b"SET" {
+            error[1].splice(..0, *b"redis.call(unpack(ARGV)) ");
+            error.extend(words);
+        }
+        error
+    }
+}
+
 /// twemproxy closes the connection on a command that it cannot route by a key. A mock does the same.
+async fn twemproxy(server: &RedisServer, outage: Outage) -> RewritingProxy {
+    RewritingProxy::to(server.port(), move |words| {
+        let supported = ["PING", "GET", "SET", "PTTL", "EXISTS", "ZCARD", "EVAL", "EVALSHA"];
+        let is_supported = supported.iter().any(|name| name.as_bytes() == words[0]);
+        if is_supported && !is_script_without_keys(&words) { outage.forward(words) } else { Words::new() }
+    })
+    .await
+}
+
 #[tokio::test]
 async fn locks_work_behind_twemproxy() {
     let server = RedisServer::start();
-    let mock = RewritingProxy::to(server.port(), |words| {
-        let supported = ["PING", "GET", "SET", "PTTL", "EXISTS", "ZCARD", "EVAL", "EVALSHA"];
-        let is_supported = supported.iter().any(|name| name.as_bytes() == words[0]);
-        if is_supported && !is_script_without_keys(&words) { words } else { Words::new() }
-    })
-    .await;
+    let mock = twemproxy(&server, Outage::default()).await;
     locks_work_through(&mock.url(), &server).await;
     diagnosis_reports_polling(&mock.url()).await;
 }
 
 /// Replies as older versions of Envoy do. Before AUTH, the server's own NOAUTH stands in for Envoy's.
-async fn envoy(server: &RedisServer) -> RewritingProxy {
-    RewritingProxy::to(server.port(), |words| match &*String::from_utf8_lossy(&words[0]) {
-        "AUTH" | "PING" | "GET" | "SET" | "PTTL" | "EXISTS" | "ZCARD" | "EVAL" | "EVALSHA" => words,
+async fn envoy(server: &RedisServer, outage: Outage) -> RewritingProxy {
+    RewritingProxy::to(server.port(), move |words| match &*String::from_utf8_lossy(&words[0]) {
+        "AUTH" | "PING" | "GET" | "SET" | "PTTL" | "EXISTS" | "ZCARD" | "EVAL" | "EVALSHA" => {
+            outage.forward(words)
+        }
         _ if words.len() == 1 => RewritingProxy::error("invalid request"),
         name => RewritingProxy::error(&format!("unsupported command '{name}'")),
     })
     .await
 }
 
+/// Checks that the outage ends no wait, repeats no job and leaves no lock behind, if the proxy reports it with `reply`.
+async fn outage_does_no_harm(
+    server: &RedisServer,
+    proxy: &RewritingProxy,
+    outage: &Outage,
+    (reply, may_have_run): (&'static str, bool),
+) {
+    let counter = Proxy::to(proxy.port()).await;
+    let locks = long_timeouts::connect(counter.url()).await.unwrap();
+    let job = || locks.lock(reply).once(Duration::from_secs(600));
+    let running = job().acquire().await.unwrap();
+
+    outage.begin(reply, may_have_run);
+    let Err(LockError::Store { source, .. }) = locks.lock("k").acquire().await else { panic!("{reply}") };
+    assert_eq!(
+        (source.kind(), source.outcome_unknown()),
+        (StoreErrorKind::Unavailable, may_have_run),
+        "{reply}"
+    );
+    let ending = tokio::spawn(running.release());
+    let standby = tokio::spawn(locks.lock("standby").wait_forever().acquire());
+    outage.end_after(8).await;
+
+    in_time(SOON, ending).await.unwrap().expect(reply);
+    in_time(SOON, standby).await.unwrap().expect(reply).release().await.unwrap();
+    assert!(matches!(job().acquire().await, Err(LockError::AlreadyDone { .. })), "{reply}");
+    eventually(SOON, async || !server.has("lock:k").await).await;
+
+    // A manager that had discarded its connection could not have replaced it.
+    counter.redirect(test_support::free_port());
+    outage.begin(reply, false);
+    locks.inspect("k").await.unwrap_err();
+    outage.end_after(1).await;
+    works(&locks).await;
+}
+
+/// The replies are from `msg_get_error` and its callers in twemproxy 0.5.0, which sends the text of an `errno`.
+#[tokio::test]
+async fn an_outage_behind_twemproxy_does_no_harm() {
+    let (server, outage) = (RedisServer::start(), Outage::default());
+    let proxy = twemproxy(&server, outage.clone()).await;
+    for case in [
+        ("ERR Connection refused", false),
+        ("ERR Connection timed out", true),
+        ("ERR Operation timed out", true),
+        ("ERR Connection reset by peer", true),
+        ("ERR Broken pipe", true),
+        ("ERR No route to host", true),
+        ("ERR unknown", true),
+        ("ERR Invalid argument", true),
+    ] {
+        outage_does_no_harm(&server, &proxy, &outage, case).await;
+    }
+}
+
+/// The replies are from `ResponseValues` in Envoy's `redis_proxy` filter.
+#[tokio::test]
+async fn an_outage_behind_envoy_does_no_harm() {
+    let (server, outage) = (RedisServer::start(), Outage::default());
+    let proxy = envoy(&server, outage.clone()).await;
+    for case in [("no upstream host", false), ("upstream failure", true)] {
+        outage_does_no_harm(&server, &proxy, &outage, case).await;
+    }
+}
+
 #[tokio::test]
 async fn locks_work_behind_a_mock_of_envoy() {
     let server = RedisServer::start();
-    let proxy = envoy(&server).await;
+    let proxy = envoy(&server, Outage::default()).await;
     locks_work_through(&proxy.url(), &server).await;
     diagnosis_reports_polling(&proxy.url()).await;
 }
@@ -99,7 +208,7 @@ async fn locks_work_behind_a_mock_of_envoy() {
 #[tokio::test]
 async fn a_password_works_behind_a_mock_of_envoy() {
     let server = RedisServer::start_with(&["--requirepass", "s3cret"]);
-    let proxy = envoy(&server).await;
+    let proxy = envoy(&server, Outage::default()).await;
     let url = |login: &str| format!("redis://{login}127.0.0.1:{}/", proxy.port());
     works(&long_timeouts::connect(url(":s3cret@")).await.unwrap()).await;
     for (login, cause) in [(":wrong@", "rejected the username or password"), ("", "requires a password")] {

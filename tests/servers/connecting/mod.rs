@@ -17,6 +17,7 @@ use crate::long_timeouts;
 mod acl;
 mod acl_without_scripts;
 mod bad_input;
+mod busy_script;
 mod certificates;
 mod clusters;
 mod connection_strings;

@@ -18,7 +18,7 @@
 //! - [`settings`] has the store's settings, and `credentials` supports rotating user names and passwords.
 //! - [`script`] has the Lua scripts, [`keys`] the Redis key names, and `tls` the TLS configuration.
 //!   [`queue_entry`] reads wait queue entries. [`errors`] classifies errors and parses cluster redirects.
-//!   [`sent_scripts`] tracks which scripts a connection has sent.
+//!   [`proxy_outage`] recognises an outage behind a proxy, and [`sent_scripts`] tracks which scripts a connection has sent.
 
 use std::{future::pending, marker::PhantomData, sync::Arc, time::Duration};
 
@@ -220,6 +220,7 @@ mod key_op;
 mod keys;
 mod once;
 mod permits;
+mod proxy_outage;
 mod queue;
 mod queue_entry;
 mod readers;

@@ -152,7 +152,8 @@ pub enum StoreErrorKind {
     /// Retry later. The causes depend on the store:
     ///
     /// - Redis may be loading its data or be out of memory, a failover may be in progress, or the
-    ///   `restart_delay` or `failover_delay` may not have elapsed.
+    ///   `restart_delay` or `failover_delay` may not have elapsed. Another client's script may be running for too long,
+    ///   or a proxy may have lost its connection to the server.
     /// - On Redis Cluster, a slot may be migrating, a slot may have no node (repair it with
     ///   `redis-cli --cluster fix`), or `cluster-announce-ip` may be wrong.
     /// - PostgreSQL may be starting up, shutting down or overloaded, may have reached `max_connections`, or
