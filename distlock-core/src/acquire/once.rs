@@ -7,26 +7,54 @@
 //!
 //! Before any of that, the call reads the record once. On Redis and PostgreSQL, the same request also
 //! acquires a free key.
+//!
+//! After its grant, the call reads the record again. If it loses the lease meanwhile, as in a failover, no work has
+//! started, so a call with `wait` starts over.
 
 use std::future::pending;
 
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::{AttemptError, Call, Request};
 use crate::{
     guard::{
         LockGuard,
-        once::{already_done, fail_if_done},
+        once::{CheckFailure, already_done, fail_if_done},
     },
     store::{Done, retry::send_with_retries},
     types::{clock::Moment, error::LockError, options::Wait},
+    util::backoff::Backoff,
 };
 
 impl Call<'_> {
-    /// Acquires the key, unless its work is completed before or during the wait.
-    ///
-    /// The caller must pass the guard through [`LockGuard::unless_done`].
+    /// Acquires the key, unless its work is completed before the grant.
     pub(crate) async fn acquire_unless_done(&mut self) -> Result<LockGuard, LockError> {
+        let deadline = self.options.wait.deadline(self.began);
+        let (mut backoff, mut first_loss) = (Backoff::AFTER_FAILURE, None);
+        loop {
+            let guard = self.acquire_unchecked().await?;
+            let error = match guard.unless_done(deadline).await {
+                Ok(guard) => return Ok(guard),
+                Err(CheckFailure::Final(error)) => return Err(error),
+                Err(CheckFailure::LeaseLost(error)) => error,
+            };
+            let (now, delay) = (Instant::now(), backoff.next_delay());
+            let failing_for = now - *first_loss.get_or_insert(now);
+            if deadline.is_some_and(|deadline| now + delay >= deadline)
+                || failing_for >= error.retry_window(self.options.ttl)
+            {
+                return Err(error.for_key(self.key.name()));
+            }
+            // A drain fails waiting calls at once, which the next round does.
+            let _ = timeout(delay, self.keeper.draining.cancelled()).await;
+            // The next lease is timed from here.
+            self.reached_key = Moment::now();
+        }
+    }
+
+    /// Acquires the key, unless a completion record shows up before or during the wait. There may still be one, so the
+    /// guard must pass [`LockGuard::unless_done`].
+    async fn acquire_unchecked(&mut self) -> Result<LockGuard, LockError> {
         let (store, wait) = (&*self.keeper.manager.store, self.options.wait);
         self.admit().map_err(|error| error.for_key(self.key.name()))?;
         // A call must not overtake the waiters of its runtime.

@@ -22,6 +22,7 @@ mod nesting;
 mod no_new_connection;
 mod once;
 mod once_in_doubt;
+mod once_lost_early;
 mod renewal;
 mod several_keys;
 

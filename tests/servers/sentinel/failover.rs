@@ -1,6 +1,8 @@
 //! The primary is where the sentinels say, and calls that wait wait through a failover.
 
 use std::{
+    future::poll_fn,
+    pin::pin,
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, AtomicU32, Ordering},
@@ -131,4 +133,27 @@ async fn a_leader_finishes_its_step_before_the_next_one_starts() {
     let watched = Watched::start_with_gates(&[]).await;
     let [one, two] = [(); 2].map(|()| long_timeouts::builder().url(watched.url()).build().unwrap());
     crate::change_of_leader::change_leaders(&one, &two).await;
+}
+
+#[tokio::test]
+async fn a_once_call_that_loses_its_lease_before_the_completion_check_keeps_waiting() {
+    let watched = Watched::start_with_gates(&[]).await;
+    let url = format!("{}?response_timeout=500ms&connect_timeout=2s", watched.url());
+    let locks = distlock::LockManager::builder().url(url).build().unwrap();
+    let job = locks.lock("job").once(Duration::from_secs(600)).fenced().ttl(Duration::from_secs(2));
+    let mut call = pin!(job.wait(SOON).run_once(async { Ok::<_, ()>("ran") }));
+
+    // The runtime has one thread, so the primary is frozen before the call can see its grant.
+    let client = redis::Client::open(watched.servers[0].url()).unwrap();
+    let mut primary = Some(client.get_connection().unwrap());
+    let is_granted =
+        |primary: &mut redis::Connection| redis::cmd("EXISTS").arg("lock:job").query(primary).unwrap();
+    let result = poll_fn(|cx| {
+        if primary.take_if(is_granted).is_some() {
+            watched.servers[0].pause();
+        }
+        call.as_mut().poll(cx)
+    });
+    assert_eq!(result.await.unwrap(), Ok("ran"));
+    assert_ne!(watched.replaced(0).await, 0);
 }

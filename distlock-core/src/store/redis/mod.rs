@@ -130,7 +130,9 @@ macro_rules! key_operations {
             // This can be a call's first request, and only its timeout reveals a dead connection or primary. If it were
             // dropped with its caller, callers with a shorter timeout would never get past that fault.
             let read = tracing::Instrument::in_current_span(self.run(key, KeyOp::done));
-            Box::pin($crate::runtime::detached($crate::telemetry::with_current_subscriber(read)))
+            let read = $crate::runtime::detached($crate::telemetry::with_current_subscriber(read));
+            // A waiting call also reads the record after its grant.
+            self.with_failover_retries(Box::pin(read))
         }
 
         fn acquire_unless_done(
