@@ -16,6 +16,7 @@ mod acquires_in_doubt;
 mod drain;
 mod dropped_futures;
 mod endings;
+mod failed_releases;
 mod faulty_store;
 mod faulty_stores;
 mod idle_runtimes;

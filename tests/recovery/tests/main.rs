@@ -14,6 +14,7 @@ mod cluster;
 mod file;
 mod postgres;
 mod redis;
+mod releases;
 
 const SECOND: Duration = Duration::from_secs(1);
 const DEFAULT_TTL: Duration = Duration::from_secs(30);

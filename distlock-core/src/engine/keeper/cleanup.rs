@@ -142,7 +142,10 @@ impl KeeperState {
                 // A fixed polling order keeps simulations reproducible.
                 biased;
                 Some(to_quarantine) = in_flight.next() => {
-                    raise_limit_at = None;
+                    // Cleanups that give up one after another are no progress.
+                    if !self.retries.is_failing_in_shutdown() {
+                        raise_limit_at = None;
+                    }
                     let repeat_release = async |mut cleanup| self.release(&mut cleanup, ()).await;
                     quarantined.extend(to_quarantine.map(repeat_release));
                 }
@@ -197,6 +200,8 @@ impl KeeperState {
         let mut permit = None;
         // The start of the current streak of non-transient errors.
         let mut rejected_since = None;
+        // The error of the latest attempt, unless that has succeeded.
+        let mut failure = None;
         loop {
             let Action::ReleaseAt(at) = action else { return false };
             if cleanup.owner_state.is_quarantined() {
@@ -211,8 +216,16 @@ impl KeeperState {
                 // Do not hold the permit while sleeping, or a release that keeps failing would block the
                 // others.
                 drop(permit.take());
-                sleep_until(at).await;
-                permit = retries.acquire().await.ok();
+                let has_key = cleanup.owner_state.has_key();
+                let turn = sleep_until(at).then(|()| retries.permit(has_key));
+                tokio::select! {
+                    biased;
+                    () = self.wait_until_delaying_exit(began, cleanup.ttl), if failure.is_some() => {
+                        failure.inspect(|error| self.give_up(cleanup, error));
+                        return false;
+                    }
+                    turn = turn => permit = turn,
+                }
             }
             if cleanup.is_redundant() {
                 return false;
@@ -226,9 +239,14 @@ impl KeeperState {
             let sent = send_with_retries(|| {
                 manager.send_release(key, owner, *keep_until, queue().as_deref(), Release::Confirmed)
             });
+            let is_in_shutdown = self.is_shutting_down();
             let reply = timeout(*ttl, sent).await.unwrap_or_else(|_| Err(StoreError::timed_out()));
+            if is_in_shutdown {
+                retries.record_in_shutdown(reply.is_err());
+            }
             let now = Instant::now();
-            let Err(error) = reply else {
+            failure = reply.err();
+            let Some(error) = &failure else {
                 queues.notify_released(key);
                 action = owner_state.step(Event::Released, now);
                 cleanup.on_cleared();
@@ -237,19 +255,31 @@ impl KeeperState {
             if awaiting_reply.take().is_some() {
                 self.wake_releaser.notify_one();
             }
-            telemetry::store_failed(key, &error);
+            telemetry::store_failed(key, error);
             action = owner_state.step(Event::ReleaseFailed, now);
             rejected_since = (!error.is_transient()).then(|| rejected_since.unwrap_or(now));
             // Even a non-transient error is retried: it may be specific to one connection, or the ACL may be
             // fixed.
             let is_rejected = rejected_since.is_some_and(|since| now - since >= SHUTDOWN_RETRY_WINDOW);
-            // Do not delay process exit for state that expires by itself.
-            let is_stale_waiter = !owner_state.has_key() && now - began >= *ttl;
-            let would_delay_exit = self.is_shutting_down() && (is_rejected || is_stale_waiter);
-            if action == Action::GiveUp || would_delay_exit {
-                self.give_up(cleanup, &error);
+            if action == Action::GiveUp || (is_rejected && self.is_shutting_down()) {
+                self.give_up(cleanup, error);
                 return false;
             }
+        }
+    }
+
+    /// Completes when a cleanup that has started at `began` only delays the process's exit: releases fail during the
+    /// shutdown, and any lease that the owner had by then has expired.
+    ///
+    /// Age alone is no reason to give up. A store that resumes after a stall runs the acquires that were waiting, and
+    /// those leases have their full TTL.
+    async fn wait_until_delaying_exit(&self, began: Instant, ttl: Duration) {
+        self.retries.wait_until_failing_in_shutdown().await;
+        let since = self.manager.shut_down_at().map_or(began, |shut_down_at| shut_down_at.min(began));
+        // A timer would take until its next tick, and lose the race against a free permit.
+        if Instant::now() < since + ttl {
+            sleep_until(since + ttl).await;
+            self.retries.wait_until_failing_in_shutdown().await;
         }
     }
 

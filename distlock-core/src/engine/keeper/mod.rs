@@ -3,6 +3,7 @@
 //!
 //! - [`renewals`] has the renewal schedule and the renewal task.
 //! - [`cleanup`] has the queue of pending releases and the cleanup task.
+//! - [`retries`] limits how many failed releases are retried at a time.
 //! - [`overdue`] has the task that takes over releases from a stalled runtime.
 //!
 //! # How it works
@@ -33,7 +34,7 @@ use std::{
 
 use tokio::{
     runtime::Handle,
-    sync::{Notify, Semaphore, mpsc},
+    sync::{Notify, mpsc},
     time::{Instant, sleep, timeout_at},
 };
 use tokio_util::sync::CancellationToken;
@@ -56,9 +57,7 @@ use crate::{
 mod cleanup;
 mod overdue;
 mod renewals;
-
-/// How many failed releases a keeper retries concurrently.
-const MAX_RETRIES_IN_FLIGHT: usize = 16;
+mod retries;
 
 /// A handle to a keeper. When the last handle is dropped, the tasks finish their pending work and exit.
 #[derive(Clone)]
@@ -92,9 +91,7 @@ pub(crate) struct KeeperState {
     wake_watcher: Option<mpsc::Sender<()>>,
     /// Counts accepted cleanups until their owners are released.
     unreleased: Count,
-    /// Limits concurrent release retries while the store is failing. It is per keeper, because a stalled
-    /// runtime would never return shared permits.
-    retries: Semaphore,
+    retries: retries::Retries,
     /// Set when the cleanup task has ended. It is safe to add to a list if this is unset while that list is
     /// locked.
     is_stopped: AtomicBool,
@@ -150,7 +147,7 @@ impl Keeper {
             unconfirmed: Mutex::default(),
             wake_watcher,
             unreleased: Count::default(),
-            retries: Semaphore::new(MAX_RETRIES_IN_FLIGHT),
+            retries: retries::Retries::new(),
             is_stopped: AtomicBool::new(false),
             is_closing: AtomicBool::new(false),
         });

@@ -7,7 +7,7 @@
 use std::{
     borrow::Borrow,
     fmt,
-    sync::{Arc, Weak, atomic::Ordering},
+    sync::{Arc, OnceLock, Weak, atomic::Ordering},
     time::Duration,
 };
 
@@ -59,6 +59,8 @@ pub(crate) struct ManagerState {
     pub(crate) server_clock: ServerClock,
     /// The current [`Phase`]. It only moves forward.
     phase: AtomicU8,
+    /// Set just before `phase` reaches [`Phase::ShutDown`].
+    shut_down_at: OnceLock<Instant>,
     /// Counts live guards, and the tasks that store a completion record late. A drain waits for them.
     pub(crate) guards: Count,
     /// Counts the callers' acquires and releases in progress. A shutdown waits for them.
@@ -89,6 +91,7 @@ impl ManagerState {
             failed_releases: AtomicU64::new(0),
             server_clock: ServerClock::default(),
             phase: AtomicU8::new(Phase::Running as u8),
+            shut_down_at: OnceLock::new(),
             guards: Count::default(),
             calls: Count::default(),
             #[cfg(feature = "testing")]
@@ -107,7 +110,15 @@ impl ManagerState {
 
     /// Advances to `phase`, unless the manager is already past it.
     pub(crate) fn enter(&self, phase: Phase) {
+        if let Phase::ShutDown = phase {
+            let _ = self.shut_down_at.set(Instant::now());
+        }
         self.phase.fetch_max(phase as u8, Ordering::SeqCst);
+    }
+
+    /// Returns when the shutdown began, which in a drain is the end of the grace period.
+    pub(crate) fn shut_down_at(&self) -> Option<Instant> {
+        self.shut_down_at.get().copied()
     }
 
     /// Registers the store that has issued `grant` for [`end_requests`](Self::end_requests).
