@@ -4,8 +4,9 @@ use std::{process::Command, time::Duration};
 
 use axum::{Router, body::Body, http::Request, routing::post};
 use distlock::{IdempotencyLayer, LockError, LockGuard, LockManager};
+use futures_util::future::join_all;
 use test_support::{Callers, DelayingProxy, PostgresServer, Traffic};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tower::ServiceExt;
 
 use super::{DEFAULT_TTL, LONG_OUTAGE, SECOND, STEADY, assert_held_until, distant, hold, plain_locks};
@@ -83,6 +84,22 @@ async fn calls_succeed_after_a_freeze_although_callers_are_dropped_and_retry() {
     assert_held_until(&service.leases, Instant::now()).await;
 }
 
+/// These callers outlast the wait for their acquire, and leave while their release waits. So they withdraw nothing.
+#[tokio::test]
+async fn calls_succeed_after_a_burst_although_callers_outlast_the_response_timeout() {
+    let server = PostgresServer::start();
+    let proxy = distant(server.port(), 70).await;
+    let locks = LockManager::builder().url(PostgresServer::url_at(proxy.port())).response_timeout(SECOND);
+    let locks = locks.connect().await.unwrap();
+    let callers = Callers { per_second: 110, timeout: Duration::from_millis(1600), tries: 6 };
+    let traffic = plain_locks(&locks, "order", callers);
+    traffic.set_rate(10 * callers.per_second);
+    sleep(SECOND).await;
+    traffic.set_rate(callers.per_second);
+    traffic.recovery(SECOND).await;
+    assert!(traffic.calls().failed > 0);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long"]
 async fn long_faults_with_patient_callers() {
@@ -101,6 +118,36 @@ async fn long_faults_with_dropped_callers() {
 #[ignore = "long"]
 async fn long_faults_with_retries() {
     recovers_from_each_fault("retries", |locks| plain_locks(locks, "order", RETRYING)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
+async fn long_faults_with_retries_after_the_response_timeout() {
+    for seconds in [6, 8] {
+        let callers = Callers { timeout: seconds * SECOND, ..RETRYING };
+        let name = format!("retries after {seconds} s");
+        recovers_from_each_fault(&name, |locks| plain_locks(locks, "order", callers)).await;
+    }
+}
+
+/// The manager can only grant this burst within the response timeout if the acquires go before the releases.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
+async fn long_burst_beside_one_caller_that_leaves() {
+    let Service { locks, .. } = &Service::start(100, 1).await;
+    let _held = locks.lock("busy").acquire().await.unwrap();
+    for is_cancelled in [true, false] {
+        let waiter = tokio::spawn(locks.lock("busy").wait(3 * SECOND / 2).acquire());
+        sleep(SECOND / 2).await;
+        let calls = (0..1500).map(|number| tokio::spawn(locks.lock(format!("order:{number}")).run(async {})));
+        let burst = join_all(calls);
+        if is_cancelled {
+            timeout(SECOND / 10, locks.lock("cancelled").acquire()).await.unwrap_err();
+        }
+        let failed = burst.await.into_iter().filter(|call| !matches!(call, Ok(Ok(())))).count();
+        assert_eq!(failed, 0, "with a cancelled call: {is_cancelled}");
+        waiter.await.unwrap().unwrap_err();
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

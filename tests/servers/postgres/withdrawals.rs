@@ -15,11 +15,11 @@ use distlock::{
     Acquired, Holder, Key, LockGuard, LockManager, OwnerToken, PostgresStore, Store, StoreFuture,
     store::Capabilities,
 };
-use futures_util::FutureExt;
+use futures_util::{FutureExt, future::join_all};
 use test_support::{PostgresServer, Proxy, eventually, in_time};
 use tokio::{
     runtime::Builder,
-    task::{JoinHandle, JoinSet},
+    task::{JoinHandle, JoinSet, unconstrained},
     time::{sleep, timeout},
 };
 
@@ -82,6 +82,29 @@ async fn behind_a_wrapper_that_does_not_withdraw_the_acquire_is_sent_and_release
     in_flight.await.unwrap().release().await.unwrap();
     db.wait_for_count("writes", 2).await;
     db.wait_for_count("distlock.leases", 0).await;
+}
+
+/// Releases that went before the acquires would halve the burst that a manager can grant within the response timeout.
+#[tokio::test]
+async fn one_caller_that_leaves_does_not_reorder_a_burst() {
+    const CALLS: usize = 2000;
+    let db = Database::start().await;
+    let breakpoint = Breakpoint::at(&db, "BEFORE INSERT").await;
+    let _in_flight = stall(&db.locks, &breakpoint).await;
+    let returned = AtomicUsize::new(0);
+    let call = async |number| {
+        let returned_before =
+            db.locks.lock(format!("order:{number}")).run(async { returned.load(SeqCst) }).await.unwrap();
+        returned.fetch_add(1, SeqCst);
+        returned_before
+    };
+    let mut burst = Box::pin(unconstrained(join_all((0..CALLS).map(call))));
+    assert!((&mut burst).now_or_never().is_none());
+    assert!(db.locks.lock("cancelled").acquire().now_or_never().is_none());
+    breakpoint.resume().await;
+
+    let overtaking_releases = burst.await.into_iter().max().unwrap();
+    assert!(overtaking_releases < CALLS / 10, "{overtaking_releases} releases went before the last acquire");
 }
 
 #[tokio::test(flavor = "multi_thread")]

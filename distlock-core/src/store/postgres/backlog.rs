@@ -8,7 +8,7 @@
 //! - An operation that the server could not run, because another transaction has locked its key, steps aside. The later
 //!   operations for that key line up behind it, and all other keys carry on. [`Turns`] chooses the keys of each retry.
 
-use std::{collections::VecDeque, mem, time::Duration};
+use std::{collections::VecDeque, iter, mem, time::Duration};
 
 use tokio::time::Instant;
 
@@ -40,8 +40,8 @@ pub(super) struct Backlog {
     others: VecDeque<Job>,
     /// These take their turns with `others`.
     deferred: Deferred,
-    /// Whether an acquire has been withdrawn since the latest batch from `others`.
-    has_caller_left: bool,
+    /// How many jobs have been withdrawn or have timed out since the latest batch from `others`.
+    callers_left: usize,
     blocked: VecDeque<Job>,
     /// When the blocked operations are sent again.
     retry_at: Instant,
@@ -63,7 +63,7 @@ impl Backlog {
             renewals: VecDeque::new(),
             others: VecDeque::new(),
             deferred: Deferred::default(),
-            has_caller_left: false,
+            callers_left: 0,
             blocked: VecDeque::new(),
             retry_at: Instant::now(),
             blocked_backoff: BLOCKED_BACKOFF,
@@ -81,8 +81,8 @@ impl Backlog {
         queue.push_back(job);
     }
 
-    pub(super) fn on_caller_left(&mut self) {
-        self.has_caller_left = true;
+    pub(super) fn on_callers_left(&mut self, number: usize) {
+        self.callers_left += number;
     }
 
     /// Returns when the next batch can be sent, or `None` if there is no job.
@@ -120,21 +120,17 @@ impl Backlog {
     pub(super) fn next_batch(&mut self, now: Instant) -> Vec<Job> {
         self.latest = self.next_queue(now);
         self.awaited_key = None;
-        let timeout = self.timeout;
-        fail_overdue(&mut self.renewals, now, timeout);
-        fail_overdue(&mut self.others, now, timeout);
+        fail_overdue(&mut self.renewals, now, self.timeout);
+        self.fail_overdue_others(now);
         self.fail_overdue_blocked(now);
-        while let Some(overdue) = self.deferred.pop_oldest_if(|job| now - job.since > timeout) {
-            overdue.finish(Err(errors::overloaded(timeout)));
-        }
         if self.latest != Queue::Renewals {
             self.has_retried = self.latest == Queue::Blocked;
         }
         if self.latest == Queue::Blocked {
             return self.take_retry(now);
         }
-        if self.latest == Queue::Others && (self.has_caller_left || self.deferred.len() > 0) {
-            self.deferred.choose_batch(&mut self.others, mem::take(&mut self.has_caller_left));
+        if self.latest == Queue::Others && (self.callers_left > 0 || self.deferred.len() > 0) {
+            self.deferred.choose_batch(&mut self.others, mem::take(&mut self.callers_left));
         }
         let queue = if self.latest == Queue::Renewals { &mut self.renewals } else { &mut self.others };
         let mut batch = take_batch(queue);
@@ -146,6 +142,21 @@ impl Backlog {
         }
         batch.retain(|job| job.operation.claim());
         batch
+    }
+
+    /// Each of these jobs counts as a caller that has left, unless its withdrawal has counted already.
+    ///
+    /// Callers whose own timeout is longer than ours withdraw nothing. They leave later, while their release waits.
+    fn fail_overdue_others(&mut self, now: Instant) {
+        let timeout = self.timeout;
+        let is_overdue = |job: &Job| now - job.since > timeout;
+        let queued = self.others.iter().take_while(|job| is_overdue(job)).count();
+        for job in
+            self.others.drain(..queued).chain(iter::from_fn(|| self.deferred.pop_oldest_if(is_overdue)))
+        {
+            self.callers_left += usize::from(!job.operation.is_withdrawn());
+            job.finish(Err(errors::overloaded(timeout)));
+        }
     }
 
     /// Jobs are not blocked in the order of their age, so this has to look at all of them.
@@ -350,7 +361,7 @@ mod tests {
         fn leave(&mut self, job: usize) -> bool {
             let is_withdrawn = self.unsent.withdraw(&self.jobs[job].0);
             if is_withdrawn {
-                self.backlog.on_caller_left();
+                self.backlog.on_callers_left(1);
             }
             is_withdrawn
         }
@@ -401,6 +412,31 @@ mod tests {
         }
         jobs.next_batch();
         assert!(matches!(jobs.jobs[0].1.try_recv(), Ok(Err(_))));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn after_a_job_has_timed_out_the_newest_acquires_go_first() {
+        let mut jobs = Numbered::new();
+        jobs.push_acquires(1);
+        tokio::time::advance(TIMEOUT / 2).await;
+        jobs.push_acquires(200);
+        tokio::time::advance(TIMEOUT * 3 / 4).await;
+        let batch = jobs.next_batch();
+        assert!(batch.contains(&200) && !batch.contains(&1), "{batch:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn releases_go_first_for_one_batch_after_every_four_callers_that_leave() {
+        for (leaving, batches_out_of_order) in [(1, 1), (4, 1), (5, 2), (12, 3)] {
+            let mut jobs = Numbered::new();
+            jobs.push_acquires(1000);
+            assert!((0..leaving).all(|job| jobs.leave(job)));
+            let is_overtaken = |_: &usize| {
+                let release = jobs.push(Action::Release, jobs.jobs.len(), false);
+                jobs.next_batch().contains(&release)
+            };
+            assert_eq!((0..10).filter(is_overtaken).count(), batches_out_of_order, "{leaving} callers");
+        }
     }
 
     #[tokio::test(start_paused = true)]

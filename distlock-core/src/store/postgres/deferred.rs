@@ -1,9 +1,10 @@
 //! Serves the newest acquires first while callers are leaving the backlog.
 //!
-//! If a caller leaves before its turn, the oldest of the other callers are about to leave too. In arrival order, every
-//! grant would then come too late, and the callers' retries would keep the backlog that long forever. So from then until
-//! the backlog is gone, acquires are *deferred*: the other operations go first, and acquires fill the rest of each batch.
-//! Those are the newest acquires if a caller has left since the previous batch, and otherwise the oldest.
+//! If a caller leaves before its turn, or its job times out, the oldest of the other callers are about to leave too. In
+//! arrival order, every grant would then come too late, and the callers' retries would keep the backlog that long forever.
+//! So each such caller suspends that order for a few places, in which acquires are *deferred*: the other operations go
+//! first, and acquires fill the rest of each batch. Those are the newest acquires if a caller has left since the previous
+//! batch, and otherwise the oldest.
 //!
 //! A batch takes time in proportion to the jobs that have arrived since the previous one. Sorting or scanning the whole
 //! backlog for each batch would lower the capacity just when it is needed.
@@ -22,6 +23,10 @@ use crate::util::sys::HashMap;
 /// is less than half, so that a backlog of releases shrinks although each grant adds one.
 const RESERVED_PLACES: usize = MAX_BATCH_LEN / 4;
 
+/// For how many places of later batches a caller that leaves suspends the order of arrival. Releases take half of those
+/// places, so a few cancellations must not suspend the order for a whole burst.
+const PLACES_PER_CALLER: usize = 16;
+
 /// When a job started to wait, and a number that breaks ties.
 type Rank = (Instant, u64);
 
@@ -31,6 +36,8 @@ pub(super) struct Deferred {
     jobs: BTreeMap<Rank, Job>,
     ranks: HashMap<Option<KeyId>, Rank>,
     next_number: u64,
+    /// For how many more places the other operations go before the deferred acquires.
+    places_out_of_order: usize,
 }
 
 impl Deferred {
@@ -39,9 +46,20 @@ impl Deferred {
     }
 
     /// Chooses the jobs of the next batch, and puts them at the front of `queue`. Defers the acquires that it passes.
-    pub(super) fn choose_batch(&mut self, queue: &mut VecDeque<Job>, has_caller_left: bool) {
+    pub(super) fn choose_batch(&mut self, queue: &mut VecDeque<Job>, callers_left: usize) {
+        // The places of an earlier backlog do not carry over.
+        let unused_places = if self.jobs.is_empty() { 0 } else { self.places_out_of_order };
+        let places = unused_places + callers_left * PLACES_PER_CALLER;
+        self.places_out_of_order = places.saturating_sub(MAX_BATCH_LEN);
         let is_wanted = |job: &Job| !job.operation.is_withdrawn();
         let mut chosen: Vec<Job> = Vec::new();
+        // In the order of arrival, the deferred acquires come before everything in `queue`.
+        while places == 0
+            && chosen.len() < MAX_BATCH_LEN
+            && let Some(job) = self.pop_oldest()
+        {
+            chosen.extend(Some(job).filter(is_wanted));
+        }
         while chosen.len() + self.len().min(RESERVED_PLACES) < MAX_BATCH_LEN
             && let Some(job) = queue.pop_front()
         {
@@ -58,7 +76,7 @@ impl Deferred {
             }
         }
         while chosen.len() < MAX_BATCH_LEN
-            && let Some(job) = if has_caller_left { self.pop_newest() } else { self.pop_oldest() }
+            && let Some(job) = if callers_left > 0 { self.pop_newest() } else { self.pop_oldest() }
         {
             chosen.extend(Some(job).filter(is_wanted));
         }
