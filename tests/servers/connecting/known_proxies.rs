@@ -175,6 +175,7 @@ async fn an_outage_behind_twemproxy_does_no_harm() {
     let proxy = twemproxy(&server, outage.clone()).await;
     for case in [
         ("ERR Connection refused", false),
+        ("ERR No such file or directory", false),
         ("ERR Connection timed out", true),
         ("ERR Operation timed out", true),
         ("ERR Connection reset by peer", true),
@@ -185,6 +186,14 @@ async fn an_outage_behind_twemproxy_does_no_harm() {
     ] {
         outage_does_no_harm(&server, &proxy, &outage, case).await;
     }
+}
+
+#[tokio::test]
+async fn a_manager_connects_to_twemproxy_although_a_server_of_its_pool_is_down() {
+    let (server, outage) = (RedisServer::start(), Outage::default());
+    let proxy = twemproxy(&server, outage.clone()).await;
+    outage.begin("ERR Connection refused", false);
+    long_timeouts::connect(proxy.url()).await.unwrap();
 }
 
 /// The replies are from `ResponseValues` in Envoy's `redis_proxy` filter.

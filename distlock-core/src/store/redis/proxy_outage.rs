@@ -1,16 +1,22 @@
 //! Recognises the error replies with which a Redis proxy reports that its own connection to the server has failed.
 
-/// What a proxy's reply reveals about the command. The connection to the proxy still works.
-#[derive(Clone, Copy, PartialEq, Eq)]
+/// What a proxy's reply reveals about the command. The connection to the proxy still works. This is the source of the
+/// command's error.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ProxyOutage {
-    /// The proxy could not connect.
+    #[error("a proxy could not connect to the server")]
     NotSent,
-    /// The proxy has timed out or lost its connection. The server may have run the command, or may still run it.
+    /// The server may have run the command, or may still run it.
+    #[error("a proxy has timed out or lost its connection to the server")]
     MayHaveRun,
 }
 
-/// twemproxy replies with `ERR` and the text of an `errno`, which differs between glibc, musl and the BSDs.
-const TWEMPROXY_FAILURES: [&str; 16] = [
+/// twemproxy replies with `ERR` and the text of an `errno`. These only come from `connect`, the last two for a Unix socket.
+const TWEMPROXY_CONNECT_FAILURES: [&str; 3] =
+    ["Connection refused", "No such file or directory", "Resource temporarily unavailable"];
+
+/// These can end an open connection. Their texts differ between glibc, musl and the BSDs.
+const TWEMPROXY_FAILURES: [&str; 17] = [
     "Connection timed out",
     "Operation timed out",
     "Connection reset by peer",
@@ -19,6 +25,7 @@ const TWEMPROXY_FAILURES: [&str; 16] = [
     "Connection aborted",
     "Transport endpoint is not connected",
     "Socket not connected",
+    "Socket is not connected",
     "Network is down",
     "Network is unreachable",
     "Network unreachable",
@@ -34,10 +41,11 @@ const TWEMPROXY_FAILURES: [&str; 16] = [
 impl ProxyOutage {
     /// Parses an error reply. Only a whole message matches, because an error of Redis can quote a command's arguments.
     pub(super) fn of(code: &str, details: &str) -> Option<Self> {
-        // Envoy's replies have no code, so their first word is parsed as one.
         match (code, details) {
-            ("ERR", "Connection refused") | ("no", "upstream host") => Some(Self::NotSent),
+            ("ERR", _) if TWEMPROXY_CONNECT_FAILURES.contains(&details) => Some(Self::NotSent),
             ("ERR", _) if TWEMPROXY_FAILURES.contains(&details) => Some(Self::MayHaveRun),
+            // Envoy's replies have no code, so their first word is parsed as one.
+            ("no", "upstream host") => Some(Self::NotSent),
             ("upstream", "failure" | "protocol error") => Some(Self::MayHaveRun),
             _ => None,
         }

@@ -290,9 +290,8 @@ impl StoreError {
     pub(crate) fn before_sending(mut self) -> Self {
         if matches!(self.kind, StoreErrorKind::Disconnected | StoreErrorKind::TimedOut) {
             self.kind = StoreErrorKind::Unreachable;
-            self.outcome_unknown = false;
         }
-        self
+        self.unsent()
     }
 
     /// Marks a `ReadOnly` error from a connection that may be older than a failover.

@@ -17,6 +17,7 @@ use super::{
     channel::Channel,
     errors::{NODE_OF_A_CLUSTER, Redirect, classify, explain_immediate_close},
     keys,
+    proxy_outage::ProxyOutage,
     script::KnownCommands,
 };
 use crate::{
@@ -277,11 +278,14 @@ impl Preflight {
                     StoreError::new(StoreErrorKind::Unavailable, detail).with_denial(Some(Denial::Command))
                 );
             }
+            // The proxy has accepted the script. If it shards keys, only the probe key's server may be down.
+            Err(error) if error.cause::<ProxyOutage>().is_some() => {}
             Err(error) if error.kind() != StoreErrorKind::Refused && !self.is_redirect(&error) => {
                 return Err(error);
             }
-            _ => self.is_bypassed.store(true, Ordering::Relaxed),
+            _ => {}
         }
+        self.is_bypassed.store(true, Ordering::Relaxed);
         match self.query_start_info(connection).await {
             Err(error) if error.kind() == StoreErrorKind::Disconnected => Ok(String::new()),
             info => info,
