@@ -10,11 +10,14 @@ use std::{
 };
 
 use distlock::{LockManager, Release};
+use futures_util::future::join_all;
 use redis::cmd;
-use test_support::{DelayingProxy, Delays, Proxy, RedisServer, RewritingProxy, Words, eventually, in_time};
+use test_support::{
+    DelayingProxy, Delays, Proxy, RedisServer, RewritingProxy, Words, eventually, free_port, in_time,
+};
 use tokio::time::{self, sleep};
 
-use super::{SOON, key_is_handed_over, works};
+use super::{SOON, key_is_handed_over, wait_in_queue, works};
 use crate::long_timeouts;
 
 /// How many closed connections make the handshake fall back to RESP2.
@@ -113,6 +116,24 @@ async fn the_old_connection_stays_while_the_server_is_full() {
     held.release().await.unwrap();
 }
 
+#[tokio::test]
+async fn a_lease_keeps_its_connection_for_replicas_across_the_change() {
+    let server = RedisServer::start_with(&["--repl-diskless-sync-delay", "0"]);
+    let _replica = RedisServer::start_with(&["--replicaof", "127.0.0.1", &server.port().to_string()]);
+    eventually(SOON, async || server.replicas().await == 1).await;
+    let closing = Handshakes::closing(server.port(), u32::MAX).await;
+    let switch = Proxy::to(closing.proxy.port()).await;
+    let locks = long_timeouts::builder().url(switch.url()).replicas(1).connect().await.unwrap();
+    let held = locks.lock("held").acquire().await.unwrap();
+
+    switch.redirect(server.port());
+    let other = long_timeouts::connect(server.url()).await.unwrap();
+    let _holder = other.lock("k").acquire().await.unwrap();
+    let _waiter = wait_in_queue(&server, &locks).await;
+    switch.redirect(free_port());
+    held.renew().await.unwrap();
+}
+
 /// The new connection is the faster one, so its first acquire could overtake the old connection's last release.
 #[tokio::test]
 async fn a_call_does_not_overtake_the_background_release_before_it() {
@@ -125,16 +146,17 @@ async fn a_call_does_not_overtake_the_background_release_before_it() {
     let direct = Handshakes::closing(server.port(), 0).await;
     switch.redirect(direct.proxy.port());
 
-    // Each key spends half of its time between a release and the next acquire, and the keys are out of step.
-    let calls = (0..8).map(async |key| {
-        let lock = || locks.lock(format!("k{key}")).release(Release::Background);
-        sleep(Duration::from_millis(25) * key).await;
-        while direct.count.load(SeqCst) == 0 || managers(&server).await > 1 {
-            lock().run(async {}).await.unwrap();
-            lock().run(async {}).await.unwrap();
+    // The pause is shorter than a release's way to the server. The keys are out of step, so one is always in its pause.
+    let calls = (0..26).map(async |key| {
+        sleep(Duration::from_millis(10) * key).await;
+        let mut calls_on_new_connection = 0;
+        while calls_on_new_connection < 3 {
+            locks.lock(format!("k{key}")).release(Release::Background).run(async {}).await.unwrap();
+            sleep(Duration::from_millis(60)).await;
+            calls_on_new_connection += direct.count.load(SeqCst);
         }
     });
-    in_time(SOON, futures_util::future::join_all(calls)).await;
+    in_time(SOON, join_all(calls)).await;
 }
 
 #[tokio::test]

@@ -22,7 +22,7 @@ pub(super) const ASSUME_ALIVE_FOR: Duration = Duration::from_secs(1);
 const MAX_CONNECTIONS: usize = 16;
 
 /// Extra connections to the same server as one multiplexed connection. The pool is dropped with that
-/// connection.
+/// connection, unless an upgrade to RESP3 replaces it.
 pub(crate) struct Pool {
     options: ConnectOptions,
     /// The idle connections, and when each became idle. The most recent one is reused first.
@@ -34,6 +34,10 @@ pub(crate) struct Pool {
 impl Pool {
     pub(super) fn new(options: ConnectOptions) -> Self {
         Self { options, idle: Mutex::default(), permits: Semaphore::new(MAX_CONNECTIONS) }
+    }
+
+    pub(super) fn has_address_of(&self, options: &ConnectOptions) -> bool {
+        self.options.info.addr() == options.info.addr()
     }
 
     /// Runs `commands` with exclusive use of one connection.

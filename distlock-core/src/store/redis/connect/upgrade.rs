@@ -48,7 +48,7 @@ impl Upgrades {
             while Instant::now() < ends_at {
                 let delay = delays.lock().next_delay();
                 sleep(delay).await;
-                if is_shut_down.load(Relaxed) || test().await.is_break() {
+                if !is_shut_down.load(Relaxed) && test().await.is_break() {
                     return;
                 }
             }

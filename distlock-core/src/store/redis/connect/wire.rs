@@ -52,7 +52,7 @@ pub(crate) struct Connection {
     /// When the server may grant leases again. `None` if no delay is configured.
     pub(in super::super) grants_at: Option<GrantsAt>,
     /// Connections to the same server for commands that wait for replicas.
-    pub(crate) pool: Option<Pool>,
+    pub(crate) pool: Option<Arc<Pool>>,
     /// `None` if the connection cannot receive push messages.
     pub(crate) channel: Option<Arc<Channel>>,
     /// Shared with the connections of the pool, which reach the same server.
