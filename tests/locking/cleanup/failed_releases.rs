@@ -19,6 +19,9 @@ const ROUND_TRIP: Duration = Duration::from_millis(100);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 const SILENCE: &str = "the test's store is silent";
 
+/// Every operation on this key fails, even while the store responds.
+const STUCK_KEY: &str = "order:1:7";
+
 /// A manager with a distant store that can stop responding.
 struct Service {
     locks: LockManager,
@@ -33,13 +36,14 @@ impl Service {
         let (is_silent, released) = (Arc::new(Mutex::new(false)), Arc::new(Mutex::new(Vec::new())));
         let (silence, log) = (Arc::clone(&is_silent), Arc::clone(&released));
         let mut store = AlteredStore::new(move |operation, key| {
-            let is_silent = *silence.lock().unwrap();
+            let (is_silent, is_stuck) = (*silence.lock().unwrap(), key.name() == STUCK_KEY);
             if !is_silent && operation == Operation::Release {
                 log.lock().unwrap().push(key.name().to_owned());
             }
             async move {
                 sleep(if is_silent { RESPONSE_TIMEOUT } else { ROUND_TRIP }).await;
-                if is_silent { Err(StoreError::new(StoreErrorKind::TimedOut, SILENCE)) } else { Ok(()) }
+                let error = StoreError::new(StoreErrorKind::TimedOut, SILENCE);
+                if is_silent || is_stuck { Err(error) } else { Ok(()) }
             }
         });
         store.releases_failed_acquires = false;
@@ -107,7 +111,8 @@ async fn a_drain_on_a_silent_store_takes_its_grace_period_one_ttl_and_one_attemp
     assert!(failures.iter().all(|failure| failure.field("cause") == SILENCE), "{:?}", failures[0]);
 }
 
-/// An acquire can reach the store when a stall ends, so its age does not show that its lease has expired.
+/// An acquire can reach the store when a stall ends, so its age does not show that its lease has expired. Nor
+/// does one stuck key show that the store is down.
 #[tokio::test(start_paused = true)]
 async fn a_drain_after_a_stall_releases_every_owner_however_long_it_has_waited() {
     let service = Service::start(Duration::from_secs(2));

@@ -239,12 +239,12 @@ impl KeeperState {
             let sent = send_with_retries(|| {
                 manager.send_release(key, owner, *keep_until, queue().as_deref(), Release::Confirmed)
             });
-            let is_in_shutdown = self.is_shutting_down();
+            let sent_at = Instant::now();
             let reply = timeout(*ttl, sent).await.unwrap_or_else(|_| Err(StoreError::timed_out()));
-            if is_in_shutdown {
-                retries.record_in_shutdown(reply.is_err());
-            }
             let now = Instant::now();
+            if self.is_shutting_down() {
+                retries.record_in_shutdown(reply.is_err(), sent_at, now);
+            }
             failure = reply.err();
             let Some(error) = &failure else {
                 queues.notify_released(key);

@@ -2,11 +2,12 @@
 //!
 //! Each call that times out leaves an owner to release, so a silent store builds a queue that takes many TTLs to time out.
 
-use std::sync::atomic::Ordering::SeqCst;
+use tokio::{
+    sync::{Notify, Semaphore, SemaphorePermit},
+    time::Instant,
+};
 
-use tokio::sync::{Notify, Semaphore, SemaphorePermit};
-
-use crate::util::sync::AtomicBool;
+use crate::util::sync::Mutex;
 
 /// The limit for owners that are known to hold their keys. Other calls may be waiting for those keys, and there are
 /// only as many such owners as there were leases.
@@ -19,10 +20,18 @@ const MAX_OTHERS_IN_FLIGHT: usize = 16;
 pub(super) struct Retries {
     holders: Semaphore,
     others: Semaphore,
-    /// Whether a release that began during the shutdown has failed, and none has succeeded since. An earlier attempt does
-    /// not count, because its timeout can arrive when the store is already back.
-    is_failing: AtomicBool,
+    in_shutdown: Mutex<Streak>,
     started_failing: Notify,
+}
+
+/// The failed releases of a shutdown, since the latest one that has succeeded.
+#[derive(Clone, Copy, PartialEq)]
+enum Streak {
+    None,
+    /// The first has failed at this time. That can be one rejected key, or a timeout from before the store's return.
+    Started(Instant),
+    /// A release that began after that time has failed too.
+    Failing,
 }
 
 impl Retries {
@@ -30,7 +39,7 @@ impl Retries {
         Self {
             holders: Semaphore::new(MAX_HOLDERS_IN_FLIGHT),
             others: Semaphore::new(MAX_OTHERS_IN_FLIGHT),
-            is_failing: AtomicBool::new(false),
+            in_shutdown: Mutex::new(Streak::None),
             started_failing: Notify::new(),
         }
     }
@@ -41,21 +50,28 @@ impl Retries {
         permits.acquire().await.ok()
     }
 
-    /// Records the result of a release that began during the shutdown.
-    pub(super) fn record_in_shutdown(&self, has_failed: bool) {
-        let was_failing = self.is_failing.swap(has_failed, SeqCst);
-        if has_failed && !was_failing {
-            self.started_failing.notify_waiters();
+    /// Records the result of a release that was sent at `sent`, and has finished during the shutdown.
+    pub(super) fn record_in_shutdown(&self, has_failed: bool, sent: Instant, now: Instant) {
+        let mut streak = self.in_shutdown.lock();
+        match *streak {
+            _ if !has_failed => *streak = Streak::None,
+            Streak::None => *streak = Streak::Started(now),
+            Streak::Started(first_failure) if sent >= first_failure => {
+                *streak = Streak::Failing;
+                drop(streak);
+                self.started_failing.notify_waiters();
+            }
+            Streak::Started(_) | Streak::Failing => {}
         }
     }
 
     pub(super) fn is_failing_in_shutdown(&self) -> bool {
-        self.is_failing.load(SeqCst)
+        *self.in_shutdown.lock() == Streak::Failing
     }
 
     pub(super) async fn wait_until_failing_in_shutdown(&self) {
         loop {
-            // Create the future before reading the flag, so that no notification is missed.
+            // Create the future before reading the streak, so that no notification is missed.
             let started_failing = self.started_failing.notified();
             if self.is_failing_in_shutdown() {
                 return;
