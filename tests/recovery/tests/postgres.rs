@@ -136,7 +136,7 @@ async fn long_faults_with_retries_after_the_response_timeout() {
 async fn long_burst_beside_one_caller_that_leaves() {
     let Service { locks, .. } = &Service::start(100, 1).await;
     let _held = locks.lock("busy").acquire().await.unwrap();
-    for is_cancelled in [true, false] {
+    for is_cancelled in [false, true] {
         let waiter = tokio::spawn(locks.lock("busy").wait(3 * SECOND / 2).acquire());
         sleep(SECOND / 2).await;
         let calls = (0..1500).map(|number| tokio::spawn(locks.lock(format!("order:{number}")).run(async {})));

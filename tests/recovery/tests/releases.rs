@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use distlock::LockManager;
 use test_support::{Callers, PostgresServer, RedisServer, eventually, in_time};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, interval, sleep};
 
 use super::{DEFAULT_TTL, SECOND, distant, hold, plain_locks};
 
@@ -115,17 +115,21 @@ async fn long_drain_on_silent_postgres() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long"]
 async fn long_pause_of_writes_while_jobs_end() {
-    for (jobs, per_second) in [(1, 150), (100, 1500)] {
+    for (jobs, per_second) in [(30, 150), (300, 1500)] {
         let server = RedisServer::start();
         let far = distant(server.port(), 100).await;
         let locks = LockManager::connect(far.url()).await.unwrap();
-        let running = hold(&locks, "job", jobs, DEFAULT_TTL).await;
+        let running = hold(&locks, "job", jobs as usize, DEFAULT_TTL).await;
         let _traffic = plain_locks(&locks, "order", Callers::patient(per_second));
         sleep(SECOND).await;
         server.command::<()>(&["CLIENT", "PAUSE", "10000", "WRITE"]).await;
-        sleep(7 * SECOND).await;
-        drop(running);
-        sleep(3 * SECOND).await;
+        // The jobs end at different times, so that the pause ends in every phase of a retry.
+        let mut ends = interval(10 * SECOND / jobs);
+        for job in running {
+            ends.tick().await;
+            drop(job);
+        }
+        ends.tick().await;
 
         let resumed = Instant::now();
         eventually(SOON, async || server.command::<Vec<String>>(&["KEYS", "lock:held:*"]).await.is_empty())
