@@ -20,7 +20,7 @@ use test_support::PostgresServer;
 use super::{
     assert_mentions,
     certificates::{Ca, FIXTURE_CA, HOST, Identity, expired_for, file, named_url, valid_for},
-    config_error, connect, connect_error, kind, observe,
+    config_error, connect, connect_error, kind, observe, patient,
 };
 
 const UNVERIFIED: &str = "failed to verify the server's certificate";
@@ -163,6 +163,26 @@ async fn a_client_certificate_logs_in() {
     assert_refused(&(url_with(&ca) + "&sslcertmode=disable"), "requires a valid client certificate").await;
     // The server's TLS alert can be lost when it resets the connection, so the message varies.
     connect_error(&url_with(&Ca::new("other"))).await;
+}
+
+#[tokio::test]
+async fn a_renewed_client_certificate_needs_a_new_manager_and_the_error_says_so() {
+    let ca = Ca::new("ca");
+    let server = ca.server("hostssl all app 127.0.0.1/32 cert");
+    server.execute("CREATE ROLE app SUPERUSER LOGIN").await;
+    let install = |Identity { certificate, key }| {
+        let (certificate, key) = (file(&server, "app.crt", &certificate), file(&server, "app.key", &key));
+        // With TLS 1.3, the server's alert can be lost when it resets the connection.
+        named_url(
+            &server,
+            &format!("user=app&sslcert={certificate}&sslkey={key}&ssl_max_protocol_version=TLSv1.2"),
+        )
+    };
+    let url = install(ca.sign(&expired_for("app")));
+    let locks = patient(&url).build().unwrap();
+    install(ca.sign(&valid_for("app")));
+    assert_mentions(&locks.lock("k").acquire().await.unwrap_err(), "only once, so restart the process");
+    connect(&url).await;
 }
 
 #[tokio::test]

@@ -145,7 +145,9 @@ fn of_rejected_login(db: &DbError, password: Option<&[u8]>) -> StoreError {
 }
 
 fn of_tls(error: &rustls::Error) -> StoreError {
-    use AlertDescription::{CloseNotify, HandshakeFailure, InternalError, ProtocolVersion, UserCanceled};
+    use AlertDescription::{
+        CertificateExpired, CloseNotify, HandshakeFailure, InternalError, ProtocolVersion, UserCanceled,
+    };
     use rustls::Error::{AlertReceived, InvalidCertificate, PeerIncompatible};
     let (kind, advice) = match error {
         InvalidCertificate(error) => {
@@ -158,6 +160,11 @@ fn of_tls(error: &rustls::Error) -> StoreError {
              (secp521r1), so use RSA, P-256 or P-384",
         ),
         AlertReceived(CloseNotify | InternalError | UserCanceled) => (Unreachable, ""),
+        AlertReceived(CertificateExpired) => (
+            Refused,
+            "; the client certificate has expired; a manager reads `sslcert` and `sslkey` only once, so restart the \
+             process after those files are renewed",
+        ),
         AlertReceived(_) => (Refused, "; check `sslcert` and the server's log"),
         _ => (Unreachable, ""),
     };
