@@ -90,7 +90,9 @@ async fn calls_succeed_after_a_burst_although_callers_outlast_the_response_timeo
     let server = PostgresServer::start();
     let proxy = distant(server.port(), 70).await;
     let locks = LockManager::builder().url(PostgresServer::url_at(proxy.port())).response_timeout(SECOND);
-    let locks = locks.connect().await.unwrap();
+    let locks = locks.build().unwrap();
+    // Unlike `connect`, this retries if creating the schema takes longer than that timeout.
+    hold(&locks, "connect", 1, DEFAULT_TTL).await;
     let callers = Callers { per_second: 110, timeout: Duration::from_millis(1600), tries: 6 };
     let traffic = plain_locks(&locks, "order", callers);
     traffic.set_rate(10 * callers.per_second);

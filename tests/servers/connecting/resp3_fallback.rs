@@ -97,12 +97,14 @@ async fn the_old_connection_stays_while_the_server_is_full() {
     let client = redis::Client::open(server.url()).unwrap();
     let config = long_timeouts::config();
     let mut admin = client.get_multiplexed_async_connection_with_config(&config).await.unwrap();
-    let handshakes = Handshakes::closing(server.port(), FALLBACK).await;
-    let locks = handshakes.connect().await;
+    let closing = Handshakes::closing(server.port(), u32::MAX).await;
+    let switch = Proxy::to(closing.proxy.port()).await;
+    let locks = long_timeouts::connect(switch.url()).await.unwrap();
+    let held = locks.lock("held").acquire().await.unwrap();
     let limit = |clients: u32| cmd("CONFIG").arg(("SET", "maxclients", clients)).take();
     limit(1).exec_async(&mut admin).await.unwrap();
+    switch.redirect(server.port());
 
-    let held = locks.lock("held").ttl(Duration::from_secs(3)).acquire().await.unwrap();
     let stats = cmd("INFO").arg("stats").take();
     let is_rejected = async || {
         works(&locks).await;
@@ -110,6 +112,7 @@ async fn the_old_connection_stays_while_the_server_is_full() {
     };
     eventually(SOON, is_rejected).await;
     works(&locks).await;
+    held.renew().await.unwrap();
 
     limit(100).exec_async(&mut admin).await.unwrap();
     key_is_handed_over(&server, &long_timeouts::connect(server.url()).await.unwrap(), &locks).await;
@@ -140,7 +143,7 @@ async fn a_call_does_not_overtake_the_background_release_before_it() {
     let server = RedisServer::start();
     let delays = Delays { round_trip: Duration::from_millis(200), ..Delays::default() };
     let slow = DelayingProxy::to(server.port(), delays).await;
-    let handshakes = Handshakes::closing(slow.port(), FALLBACK).await;
+    let handshakes = Handshakes::closing(slow.port(), u32::MAX).await;
     let switch = Proxy::to(handshakes.proxy.port()).await;
     let locks = long_timeouts::connect(switch.url()).await.unwrap();
     let direct = Handshakes::closing(server.port(), 0).await;
