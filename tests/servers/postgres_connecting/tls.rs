@@ -5,6 +5,7 @@ use std::{
     net::TcpListener,
     sync::Arc,
     thread,
+    time::Duration,
 };
 
 use distlock::StoreErrorKind;
@@ -15,7 +16,7 @@ use rustls::{
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
     sign::{CertifiedKey, SingleCertAndKey},
 };
-use test_support::PostgresServer;
+use test_support::{DelayingProxy, Delays, PostgresServer};
 
 use super::{
     assert_mentions,
@@ -172,13 +173,13 @@ async fn a_renewed_client_certificate_needs_a_new_manager_and_the_error_says_so(
     server.execute("CREATE ROLE app SUPERUSER LOGIN").await;
     let install = |Identity { certificate, key }| {
         let (certificate, key) = (file(&server, "app.crt", &certificate), file(&server, "app.key", &key));
-        // With TLS 1.3, the server's alert can be lost when it resets the connection.
-        named_url(
-            &server,
-            &format!("user=app&sslcert={certificate}&sslkey={key}&ssl_max_protocol_version=TLSv1.2"),
-        )
+        named_url(&server, &format!("user=app&sslcert={certificate}&sslkey={key}"))
     };
+    // Without distance, the server's reset can arrive while the client is still writing, and hide the TLS alert.
+    let delays = Delays { round_trip: Duration::from_millis(100), ..Delays::default() };
+    let distant = DelayingProxy::to(server.port(), delays).await;
     let url = install(ca.sign(&expired_for("app")));
+    let url = url.replacen(&format!(":{}/", server.port()), &format!(":{}/", distant.port()), 1);
     let locks = patient(&url).build().unwrap();
     install(ca.sign(&valid_for("app")));
     assert_mentions(&locks.lock("k").acquire().await.unwrap_err(), "only once, so restart the process");
