@@ -221,7 +221,9 @@ impl KeeperState {
                 tokio::select! {
                     biased;
                     () = self.wait_until_delaying_exit(began, cleanup.ttl), if failure.is_some() => {
-                        failure.inspect(|error| self.give_up(cleanup, error));
+                        if let Some(error) = &failure {
+                            self.give_up(cleanup, error);
+                        }
                         return false;
                     }
                     turn = turn => permit = turn,
