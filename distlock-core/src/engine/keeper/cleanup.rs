@@ -142,10 +142,7 @@ impl KeeperState {
                 // A fixed polling order keeps simulations reproducible.
                 biased;
                 Some(to_quarantine) = in_flight.next() => {
-                    // Cleanups that give up one after another are no progress.
-                    if !self.retries.is_failing_in_shutdown() {
-                        raise_limit_at = None;
-                    }
+                    raise_limit_at = None;
                     let repeat_release = async |mut cleanup| self.release(&mut cleanup, ()).await;
                     quarantined.extend(to_quarantine.map(repeat_release));
                 }

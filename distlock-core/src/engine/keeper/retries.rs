@@ -65,15 +65,11 @@ impl Retries {
         }
     }
 
-    pub(super) fn is_failing_in_shutdown(&self) -> bool {
-        *self.in_shutdown.lock() == Streak::Failing
-    }
-
     pub(super) async fn wait_until_failing_in_shutdown(&self) {
         loop {
             // Create the future before reading the streak, so that no notification is missed.
             let started_failing = self.started_failing.notified();
-            if self.is_failing_in_shutdown() {
+            if *self.in_shutdown.lock() == Streak::Failing {
                 return;
             }
             started_failing.await;
