@@ -184,7 +184,7 @@ impl Store for ClusterStore {
     }
 
     fn end_requests(&self) -> StoreFuture<()> {
-        let nodes = join_all(self.servers.primaries().iter().map(|node| node.end_requests()));
+        let nodes = join_all(self.servers.primaries().iter().map(Store::end_requests));
         Box::pin(async { nodes.await.into_iter().collect() })
     }
 
