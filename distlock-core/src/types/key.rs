@@ -35,6 +35,9 @@ pub struct Key {
     /// Whether the request needs the exact number of free permits.
     #[cfg_attr(not(feature = "redis"), allow(dead_code))]
     counts_free_permits: bool,
+    /// Whether the request is one of those that a `QuorumStore` sends to its nodes.
+    #[cfg_attr(not(feature = "redis"), allow(dead_code))]
+    is_for_quorum_node: bool,
     /// Whether the key is requested or held by a reader.
     is_shared: bool,
     /// Whether `text` is free of control characters and braces, which need special handling on Redis. Cached
@@ -87,6 +90,7 @@ impl Key {
             permits: 1,
             permit: 0,
             counts_free_permits: false,
+            is_for_quorum_node: false,
             is_shared: false,
             #[cfg(feature = "redis")]
             is_plain: !text.bytes().any(|byte| matches!(byte, ..b' ' | b'{' | b'}')),
@@ -141,6 +145,18 @@ impl Key {
     #[cfg(feature = "redis")]
     pub(crate) fn counts_free_permits(&self) -> bool {
         self.counts_free_permits
+    }
+
+    /// Marks the key of a Redlock acquire. A store that a user has passed to `QuorumStore::new` has no other way to know
+    /// that it is a node.
+    pub(crate) fn for_quorum_node(mut self) -> Self {
+        self.is_for_quorum_node = true;
+        self
+    }
+
+    #[cfg(feature = "redis")]
+    pub(crate) fn is_for_quorum_node(&self) -> bool {
+        self.is_for_quorum_node
     }
 
     /// Sets whether the key stands for a [reader](crate::LockRequest::shared). The default is `false`.

@@ -95,7 +95,7 @@ impl Outage {
         failure.replies += 1;
         let mut error = RewritingProxy::error(failure.reply);
         if failure.runs_set && words[0] == b"SET" {
-            error[1].splice(..0, *b"redis.call(unpack(ARGV)) ");
+            error[1].splice(..0, *b"redis.pcall(unpack(ARGV)) ");
             error.extend(words);
         }
         error

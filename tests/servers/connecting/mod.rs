@@ -32,6 +32,7 @@ mod opened_stores;
 mod outages;
 mod own_clients;
 mod proxies;
+mod proxy_outages;
 mod refusals;
 mod resp3_fallback;
 mod sentinels;

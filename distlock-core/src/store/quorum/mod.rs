@@ -278,6 +278,7 @@ impl Quorum {
         fenced: bool,
         min_timeout: Duration,
     ) -> Result<Acquired, StoreError> {
+        let key = key.for_quorum_node();
         // Propose one token to all nodes: this host's time, or the highest token seen so far plus one.
         let highest = self.highest_fence.load(Ordering::Relaxed);
         let proposal = fenced.then(|| FencingToken::draw(highest, self.wall_clock.micros(), None));

@@ -12,6 +12,7 @@ use super::{
     errors::{Denial, breaks_connection, classify, classify_for_key},
     keys::RedisKey,
     permits::hints::PermitHints,
+    proxy_outage::ProxyOutage,
     script::{OWNED_WITH_WAITERS, Script, millis},
     settings::{RedisSettings, Role},
 };
@@ -27,7 +28,7 @@ use crate::{
 
 pub(super) type Result<T> = std::result::Result<T, StoreError>;
 
-/// How long [`Seen`] remembers that a key was held, or that the server rejected a queue command.
+/// How long [`Seen`] remembers that a key was held, that the server rejected a queue command, or a proxy's outage.
 pub(super) const SEEN_TTL: Duration = Duration::from_secs(5);
 
 /// The state that a store shares with its in-flight operations.
@@ -52,6 +53,9 @@ pub(super) struct Seen {
     pub(super) expected_busy_calls: AtomicU32,
     /// The keys whose wait queue the server has rejected. `None` stands for all keys. Their waiters poll.
     pub(super) without_queue: TtlCache<Option<Key>, ()>,
+    /// Has an entry if a proxy has recently failed a command that may have run. Acquires then
+    /// [probe](super::write_probe) first.
+    pub(super) proxy_outage: TtlCache<(), ()>,
     /// The latest queue entry of each writer that polls while readers hold its key, by the start of its wait.
     pub(super) announced_writers: TtlCache<(Key, Instant), String>,
     /// Whether these events have been logged: a rejected wait queue, a lack of RESP3, and another library that uses a key.
@@ -281,6 +285,9 @@ impl KeyOp {
         self.store.outage.command_failed(self.started, self.store.preflight.address(), &error);
         if breaks_connection(&error) {
             (self.connection.discard)();
+        } else if error.cause::<ProxyOutage>().is_some_and(|outage| outage.may_have_run()) {
+            let now = Instant::now();
+            self.store.seen.proxy_outage.insert(&(), (), now, now + SEEN_TTL);
         }
         error
     }

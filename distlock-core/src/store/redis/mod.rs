@@ -8,6 +8,7 @@
 //!   force-unlocks keys. [`once`] combines the steps of a call with `once`, and [`readers`] has the
 //!   operations of a call with `shared`.
 //! - [`permits`] has the operations of a semaphore.
+//! - [`write_probe`] tests the server before an acquire, during an outage behind a proxy.
 //! - [`diagnose`] checks the server on demand.
 //! - [`key_op`] sends the commands of one such operation. [`connect`] opens the connections, and [`trust`]
 //!   tracks whether their replies can be used.
@@ -236,6 +237,7 @@ pub(crate) mod tls;
 mod trust;
 pub(crate) mod url;
 mod waiters;
+mod write_probe;
 
 use channel::Listeners;
 use check::{Preflight, Server};

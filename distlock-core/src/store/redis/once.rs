@@ -9,6 +9,7 @@
 //! - for a waiting call, if the key is held or this process has recently seen it held;
 //! - if other calls in the same runtime are waiting for the key;
 //! - with `fenced` or `replicas`;
+//! - while acquires [probe](super::write_probe) a server behind a proxy;
 //! - while the key's cluster slot is migrating, or if the server denies scripts.
 //!
 //! If the lock is marked as having waiters, the second script keeps the lease, and the holder wakes the waiters and
@@ -29,7 +30,7 @@ use super::{
 };
 use crate::{
     store::{Acquired, Completion},
-    types::token::OwnerToken,
+    types::{error::StoreError, token::OwnerToken},
 };
 
 // The status codes of `lua/acquire_unless_done.lua`, which documents them.
@@ -50,7 +51,8 @@ impl KeyOp {
         }
         // Only the queue script knows whether earlier waiters have a claim to a free key.
         let must_queue = will_wait && self.was_held();
-        if must_queue || self.is_moving() || self.may_grant().is_err() {
+        // A probe would fail on a full server, where the record is still readable. The acquire that follows probes.
+        if must_queue || self.is_moving() || self.may_grant().is_err() || self.must_probe_writes() {
             return self.only_read_record().await;
         }
         let keys = [self.lock(), RedisKey::done(&self.key)];
@@ -72,7 +74,9 @@ impl KeyOp {
     }
 
     async fn only_read_record(self) -> Result<Acquired> {
-        Ok(Acquired::NotTried(self.done().await?.map(Box::new)))
+        // Whatever has happened to the read, no acquire was sent, so the owner is not in doubt.
+        let record = self.done().await.map_err(StoreError::unsent)?;
+        Ok(Acquired::NotTried(record.map(Box::new)))
     }
 
     /// Stores the completion record, and releases the lock unless it may have waiters.

@@ -141,6 +141,9 @@ impl KeyOp {
         if self.connection.has_predecessor() {
             Box::pin(self.connection.wait_for_predecessor()).await;
         }
+        if self.must_probe_writes() {
+            Box::pin(self.probe_writes()).await?;
+        }
         // A contended request is recorded when it joins the queue, or falls back to polling.
         if !waits.is_some_and(|enqueue| enqueue.contended) {
             self.waiters().before_plain_request(&args.owner);
