@@ -439,6 +439,36 @@ mod tests {
         }
     }
 
+    /// Adds a burst of acquires, one of whose callers leaves, behind the jobs that are already there.
+    async fn push_burst(jobs: &mut Numbered) {
+        tokio::time::advance(Duration::from_millis(1)).await;
+        jobs.push_acquires(2000);
+        assert!(jobs.leave(1000));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_job_that_did_not_fit_into_a_batch_does_not_wait_for_a_later_burst() {
+        let mut jobs = Numbered::new();
+        for key in 0..12 {
+            jobs.push(Action::Release, key, false);
+            // Four of these fill a batch. The zeros do not change the job's number.
+            let job = jobs.backlog.others.back_mut().unwrap();
+            job.operation.payload.as_mut().unwrap().insert_str(0, &"0".repeat(60_000));
+        }
+        push_burst(&mut jobs).await;
+        assert_eq!((1..=100).find(|_| jobs.next_batch().contains(&11)), Some(3));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_job_that_the_server_has_postponed_does_not_wait_for_a_later_burst() {
+        let mut jobs = Numbered::new();
+        let release = jobs.push(Action::Release, 0, false);
+        push_burst(&mut jobs).await;
+        let batch = jobs.backlog.next_batch(Instant::now());
+        jobs.backlog.put_back(Vec::new(), batch, Instant::now());
+        assert_eq!((2..=100).find(|_| jobs.next_batch().contains(&release)), Some(2));
+    }
+
     #[tokio::test(start_paused = true)]
     async fn a_hot_key_does_not_starve_a_deferred_acquire() {
         let mut jobs = Numbered::new();

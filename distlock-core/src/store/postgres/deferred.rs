@@ -53,10 +53,11 @@ impl Deferred {
         self.places_out_of_order = places.saturating_sub(MAX_BATCH_LEN);
         let is_wanted = |job: &Job| !job.operation.is_withdrawn();
         let mut chosen: Vec<Job> = Vec::new();
-        // In the order of arrival, the deferred acquires come before everything in `queue`.
+        // The deferred acquires arrived before `queue`, except for jobs that an earlier batch has left at its front.
+        let is_next = |job: &Job| queue.front().is_none_or(|queued| job.since <= queued.since);
         while places == 0
             && chosen.len() < MAX_BATCH_LEN
-            && let Some(job) = self.pop_oldest()
+            && let Some(job) = self.pop_oldest_if(is_next)
         {
             chosen.extend(Some(job).filter(is_wanted));
         }
@@ -92,10 +93,10 @@ impl Deferred {
         }
     }
 
-    /// Removes the oldest job if `is_overdue` returns `true` for it.
-    pub(super) fn pop_oldest_if(&mut self, is_overdue: impl Fn(&Job) -> bool) -> Option<Job> {
+    /// Removes the oldest job if `condition` returns `true` for it.
+    pub(super) fn pop_oldest_if(&mut self, condition: impl Fn(&Job) -> bool) -> Option<Job> {
         let (_, oldest) = self.jobs.first_key_value()?;
-        if is_overdue(oldest) { self.pop_oldest() } else { None }
+        if condition(oldest) { self.pop_oldest() } else { None }
     }
 
     fn pop_oldest(&mut self) -> Option<Job> {
