@@ -1,6 +1,7 @@
 //! Failed releases take turns at retrying. That queue delays neither a holder's release nor a shutdown.
 
 use std::{
+    collections::HashSet,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -70,6 +71,11 @@ impl Service {
     fn respond_again(&self) {
         *self.is_silent.lock().unwrap() = false;
     }
+
+    /// Returns for how many keys a release has reached the store.
+    fn released_keys(&self) -> usize {
+        self.released.lock().unwrap().iter().collect::<HashSet<_>>().len()
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -120,8 +126,21 @@ async fn a_drain_after_a_stall_releases_every_owner_however_long_it_has_waited()
     service.respond_again();
     service.locks.drain(Duration::ZERO).await;
 
-    let mut released = service.released.lock().unwrap().clone();
-    released.sort_unstable();
-    released.dedup();
-    assert_eq!(released.len(), 200 * 5);
+    assert_eq!(service.released_keys(), 200 * 5);
+}
+
+/// The store returns before the TTL has elapsed, and the releases take until well after it.
+#[tokio::test(start_paused = true)]
+async fn a_drain_does_not_give_up_on_a_store_that_has_returned_during_the_drain() {
+    const SHORT_TTL: Duration = Duration::from_secs(6);
+    let service = Service::start(SHORT_TTL);
+    service.time_out_calls(1000, 1).await;
+    let (began, outage) = (Instant::now(), async {
+        sleep(SHORT_TTL * 2 / 3).await;
+        service.respond_again();
+    });
+    tokio::join!(service.locks.drain(Duration::ZERO), outage);
+
+    assert_eq!(service.released_keys(), 1000);
+    assert!(began.elapsed() > SHORT_TTL + RESPONSE_TIMEOUT, "the drain had no reason to give up");
 }
