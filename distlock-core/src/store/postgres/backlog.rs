@@ -41,7 +41,7 @@ pub(super) struct Backlog {
     /// These take their turns with `others`.
     deferred: Deferred,
     /// How many jobs have been withdrawn or have timed out since the latest batch from `others`.
-    callers_left: usize,
+    departed_callers: usize,
     blocked: VecDeque<Job>,
     /// When the blocked operations are sent again.
     retry_at: Instant,
@@ -63,7 +63,7 @@ impl Backlog {
             renewals: VecDeque::new(),
             others: VecDeque::new(),
             deferred: Deferred::default(),
-            callers_left: 0,
+            departed_callers: 0,
             blocked: VecDeque::new(),
             retry_at: Instant::now(),
             blocked_backoff: BLOCKED_BACKOFF,
@@ -81,8 +81,8 @@ impl Backlog {
         queue.push_back(job);
     }
 
-    pub(super) fn on_callers_left(&mut self, number: usize) {
-        self.callers_left += number;
+    pub(super) fn on_callers_departed(&mut self, number: usize) {
+        self.departed_callers += number;
     }
 
     /// Returns when the next batch can be sent, or `None` if there is no job.
@@ -129,8 +129,8 @@ impl Backlog {
         if self.latest == Queue::Blocked {
             return self.take_retry(now);
         }
-        if self.latest == Queue::Others && (self.callers_left > 0 || self.deferred.len() > 0) {
-            self.deferred.choose_batch(&mut self.others, mem::take(&mut self.callers_left));
+        if self.latest == Queue::Others && (self.departed_callers > 0 || self.deferred.len() > 0) {
+            self.deferred.choose_batch(&mut self.others, mem::take(&mut self.departed_callers));
         }
         let queue = if self.latest == Queue::Renewals { &mut self.renewals } else { &mut self.others };
         let mut batch = take_batch(queue);
@@ -154,7 +154,7 @@ impl Backlog {
         for job in
             self.others.drain(..queued).chain(iter::from_fn(|| self.deferred.pop_oldest_if(is_overdue)))
         {
-            self.callers_left += usize::from(!job.operation.is_withdrawn());
+            self.departed_callers += usize::from(!job.operation.is_withdrawn());
             job.finish(Err(errors::overloaded(timeout)));
         }
     }
@@ -361,7 +361,7 @@ mod tests {
         fn leave(&mut self, job: usize) -> bool {
             let is_withdrawn = self.unsent.withdraw(&self.jobs[job].0);
             if is_withdrawn {
-                self.backlog.on_callers_left(1);
+                self.backlog.on_callers_departed(1);
             }
             is_withdrawn
         }

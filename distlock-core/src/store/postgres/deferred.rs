@@ -46,10 +46,10 @@ impl Deferred {
     }
 
     /// Chooses the jobs of the next batch, and puts them at the front of `queue`. Defers the acquires that it passes.
-    pub(super) fn choose_batch(&mut self, queue: &mut VecDeque<Job>, callers_left: usize) {
+    pub(super) fn choose_batch(&mut self, queue: &mut VecDeque<Job>, departed_callers: usize) {
         // The places of an earlier backlog do not carry over.
         let unused_places = if self.jobs.is_empty() { 0 } else { self.places_out_of_order };
-        let places = unused_places + callers_left * PLACES_PER_CALLER;
+        let places = unused_places + departed_callers * PLACES_PER_CALLER;
         self.places_out_of_order = places.saturating_sub(MAX_BATCH_LEN);
         let is_wanted = |job: &Job| !job.operation.is_withdrawn();
         let mut chosen: Vec<Job> = Vec::new();
@@ -77,7 +77,7 @@ impl Deferred {
             }
         }
         while chosen.len() < MAX_BATCH_LEN
-            && let Some(job) = if callers_left > 0 { self.pop_newest() } else { self.pop_oldest() }
+            && let Some(job) = if departed_callers > 0 { self.pop_newest() } else { self.pop_oldest() }
         {
             chosen.extend(Some(job).filter(is_wanted));
         }

@@ -101,7 +101,8 @@ impl Inner {
             && !self.is_queue_denied(Some(key))
     }
 
-    /// Logs once that waiters poll for lack of RESP3. On a supplied connection, they always poll.
+    /// Handles a waiter that polls for lack of RESP3: clears the shutdown flag, so that the tests of RESP3 resume, and logs
+    /// the polling once. Does nothing on a supplied connection, where waiters always poll.
     fn on_waiter_without_channel(&self) {
         if self.preflight.server.is_custom_connection {
             return;
