@@ -64,6 +64,7 @@ fn report_free(servers: &Servers, manager: &LockManager, key: &str, is_json: boo
         output::print(&format!("`{}` is free\n", printable(key)))?;
         print_stderr(&servers.looked_for(&manager.key(key)?));
     }
+    output::hint_if_pattern(key);
     Ok(FREE)
 }
 
@@ -136,7 +137,7 @@ pub(crate) async fn wait(servers: &Servers, options: &WaitOptions) -> Result<u8,
     let manager = servers.build_observer()?;
     warn_about_namespace(&manager);
     let started = Instant::now();
-    let mut last_response = started;
+    let (mut last_response, mut was_held) = (started, false);
     loop {
         let seen = current_holders(&manager, &options.key).await;
         let waited = started.elapsed();
@@ -152,6 +153,10 @@ pub(crate) async fn wait(servers: &Servers, options: &WaitOptions) -> Result<u8,
         };
         last_response = Instant::now();
         let holder = holders.first();
+        was_held |= holder.is_some();
+        if !was_held {
+            output::hint_if_pattern(&options.key);
+        }
         if holder.is_none() || is_timed_out {
             if options.json {
                 let is_free = holder.is_none();

@@ -1,12 +1,10 @@
 //! `distlock ls`: lists the held locks, the completion records, or both.
 
-use std::io::{self, IsTerminal};
-
 use distlock_core::{Holder, LockManager};
 
 use crate::{
     args::ListOptions,
-    failure::{Failure, print_stderr},
+    failure::Failure,
     holder_text::{format_age, format_label, format_lease, format_started, format_waiters, is_done},
     json,
     locks::{Lock, Scanner},
@@ -21,33 +19,45 @@ const BATCH_SIZE: usize = 10_000;
 /// Lists the keys with the prefix.
 pub(crate) async fn run(servers: &Servers, options: &ListOptions) -> Result<u8, Failure> {
     let manager = servers.connect().await?;
-    if options.json {
-        print_json(&manager, options).await?;
+    let prefix = &options.prefix;
+    let count = if options.json {
+        print_json(&manager, options).await?
     } else if options.done {
-        print_records(&manager, &options.prefix).await?;
+        print_records(&manager, prefix).await?
     } else {
-        let count = print_locks(&manager, &options.prefix).await?;
+        let mut count = print_locks(&manager, prefix).await?;
         if options.all {
             output::print("\n")?;
-            print_records(&manager, &options.prefix).await?;
-        } else if count == 0 && !options.held && io::stdout().is_terminal() {
-            print_stderr("no locks are held; add `--done` to list the completion records");
+            count += print_records(&manager, prefix).await?;
+        } else if count == 0 && !options.held {
+            output::hint(&no_locks_message(prefix));
         }
+        count
+    };
+    if count == 0 {
+        output::hint_if_pattern(prefix);
     }
     Ok(0)
 }
 
-/// Prints one object per holder or record, without buffering.
-async fn print_json(manager: &LockManager, options: &ListOptions) -> Result<(), Failure> {
-    let prefix = &options.prefix;
+fn no_locks_message(prefix: &str) -> String {
+    let scope =
+        if prefix.is_empty() { String::new() } else { format!(" with the prefix `{}`", printable(prefix)) };
+    format!("no locks are held{scope}; add `--done` to list the completion records")
+}
+
+/// Prints one object per holder or record, without buffering, and returns their number.
+async fn print_json(manager: &LockManager, options: &ListOptions) -> Result<usize, Failure> {
+    let (prefix, mut count) = (&options.prefix, 0);
     let mut holders = if options.held { manager.list_held(prefix) } else { manager.list(prefix) };
     while let Some(holder) = holders.next().await {
         let holder = holder?;
         if !options.done || is_done(&holder) {
             output::print(&format!("{}\n", json::holder(&holder)))?;
+            count += 1;
         }
     }
-    Ok(())
+    Ok(count)
 }
 
 /// Prints the table of held locks, and returns their number.
@@ -67,7 +77,8 @@ async fn print_locks(manager: &LockManager, prefix: &str) -> Result<usize, Failu
     Ok(table.count.unwrap_or_default())
 }
 
-async fn print_records(manager: &LockManager, prefix: &str) -> Result<(), Failure> {
+/// Prints the table of completion records, and returns their number.
+async fn print_records(manager: &LockManager, prefix: &str) -> Result<usize, Failure> {
     let row = |record: &Holder| {
         vec![printable(&record.key), format_label(record), format_started(record), format_lease(record)]
     };
@@ -87,7 +98,8 @@ async fn print_records(manager: &LockManager, prefix: &str) -> Result<(), Failur
             print(std::mem::take(&mut records))?;
         }
     }
-    print(records)
+    print(records)?;
+    Ok(table.count.unwrap_or_default())
 }
 
 /// Prints a table in batches, with the header before the first batch.

@@ -1,8 +1,11 @@
-//! Standard output.
+//! Standard output, and hints for a person who reads it.
 
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 
-use crate::failure::Failure;
+use crate::{
+    failure::{Failure, print_stderr},
+    text::printable,
+};
 
 /// Writes to standard output and flushes it.
 ///
@@ -13,6 +16,24 @@ pub(crate) fn print(text: &str) -> Result<(), Failure> {
     let written =
         ensure_open().and_then(|()| stdout.write_all(text.as_bytes())).and_then(|()| stdout.flush());
     written.map_err(|error| Failure::io(format!("failed to write to standard output: {error}")))
+}
+
+/// Prints a hint on standard error if standard output is a terminal. A script gets none, because cron emails any output.
+pub(crate) fn hint(text: &str) {
+    if io::stdout().is_terminal() {
+        print_stderr(text);
+    }
+}
+
+/// Explains why nothing was found for a key or a prefix, if it looks like a pattern.
+pub(crate) fn hint_if_pattern(argument: &str) {
+    if argument.contains('*') {
+        hint(&format!(
+            "`{}` is not a pattern, so `*` only matches itself; to list the keys that start with a prefix, use \
+             `distlock ls PREFIX`",
+            printable(argument)
+        ));
+    }
 }
 
 /// Fails if this process was started with a closed standard output.
