@@ -22,6 +22,9 @@ const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src '
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 /// The header that carries the token. A cross-origin page cannot send a custom header, which prevents CSRF.
 const TOKEN_HEADER: &str = "x-distlock-token";
+const UNEXPECTED_HOST: &str = "unexpected Host header; open the URL that distlock printed\n\
+                               This page has no login, so a proxy in front of it must require a login, and send \
+                               `Host: localhost`.\n";
 
 pub(super) fn routes(page: Page) -> Router {
     let page = Arc::new(page);
@@ -48,15 +51,15 @@ async fn views(
 ) -> impl IntoResponse {
     let views =
         if query.get("show").is_some_and(|show| show == "records") { &page.records } else { &page.locks };
-    views.stream(query.get("filter").map_or("", String::as_str))
+    // By default, nginx holds the events back until they fill its buffer.
+    ([("x-accel-buffering", "no")], views.stream(query.get("filter").map_or("", String::as_str)))
 }
 
 /// Rejects requests with a foreign `Host` header, as sent in a DNS rebinding attack, and adds the security
 /// headers.
 async fn guard(State(page): State<Arc<Page>>, request: Request, next: Next) -> Response {
     if page.is_local && !is_loopback_host(request.headers()) {
-        return (StatusCode::FORBIDDEN, "unexpected Host header; open the URL that distlock printed\n")
-            .into_response();
+        return (StatusCode::FORBIDDEN, UNEXPECTED_HOST).into_response();
     }
     let mut response = next.run(request).await;
     let headers = response.headers_mut();

@@ -166,6 +166,25 @@ async fn a_request_by_another_name_is_refused() {
 }
 
 #[tokio::test]
+async fn a_proxy_is_told_which_host_to_send_and_not_to_buffer_the_events() {
+    let server = RedisServer::start();
+    let (_running, address, _) = start(&server, &[]).await;
+    let events_at = async |host| {
+        let request = Client::new().get(format!("{address}events")).header("host", host);
+        in_time(SOON, request.send()).await.unwrap()
+    };
+    let rejected = events_at("locks.example").await;
+    assert_eq!(rejected.status(), StatusCode::FORBIDDEN);
+    let advice = rejected.text().await.unwrap();
+    assert!(advice.contains("must require a login, and send `Host: localhost`"), "{advice}");
+
+    let events = events_at("localhost").await;
+    assert_eq!(events.status(), StatusCode::OK);
+    assert_eq!(events.headers()["x-accel-buffering"], "no");
+    assert_eq!(events.headers()["content-type"], "text/event-stream");
+}
+
+#[tokio::test]
 async fn a_signal_ends_it_while_pages_are_open() {
     let server = RedisServer::start();
     let (mut running, address, _) = start(&server, &[]).await;
