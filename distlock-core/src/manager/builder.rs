@@ -419,6 +419,8 @@ impl LockManagerBuilder {
     ///
     /// The timeout must be greater than zero. The default is 1 s, or 5 s on PostgreSQL. This applies to URLs
     /// and clients. Raise it for a distant server, because a connection with TLS takes about five round trips.
+    /// A long timeout shortens the outage that a lease survives. "Choosing the settings" in `distlock::guide::using`
+    /// says by how much.
     ///
     /// A DNS lookup that takes longer continues in the background, and its result serves the next attempts.
     ///
