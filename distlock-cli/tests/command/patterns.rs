@@ -11,7 +11,7 @@ use crate::{
 const HINT: &str = "`backup:*` is not a pattern";
 
 /// Each command that looks for its last argument, and its exit status if it finds nothing.
-const COMMANDS: [(&str, i32); 9] = [
+const COMMANDS: [(&str, i32); 10] = [
     ("ls", 0),
     ("ls --held", 0),
     ("ls --done", 0),
@@ -21,6 +21,7 @@ const COMMANDS: [(&str, i32); 9] = [
     ("who --json", 1),
     ("wait", 0),
     ("wait --json", 0),
+    ("break", 1),
 ];
 
 async fn server_with(key: &str) -> RedisServer {
@@ -78,7 +79,7 @@ async fn a_key_that_contains_an_asterisk_is_found_without_a_hint() {
         assert!(text.contains(":*") && !text.contains("pattern"), "{arguments}: {text}");
     }
 
-    // The first poll that finds the key held has ended once `wait` has paused and polled again.
+    // Nor is there a hint if `wait` has found the key held, and then free.
     let (reads, mut waiting) = (async || server.calls(&["pttl"]).await, start(&server, "wait 'backup:*'"));
     let before = reads().await;
     eventually(SOON, async || reads().await > before + 10).await;

@@ -7,6 +7,7 @@ use std::{
 };
 
 use distlock::{LockError, LockManager, LockRequest, Store, StoreError, StoreErrorKind, store::QuorumStore};
+use futures_util::FutureExt;
 use test_support::{RedisServer, RewritingProxy, Words, eventually};
 use tokio::time;
 
@@ -88,6 +89,12 @@ async fn error_of(request: LockRequest) -> StoreError {
     }
 }
 
+async fn skip_seconds(seconds: u64) {
+    time::pause();
+    time::advance(Duration::from_secs(seconds)).await;
+    time::resume();
+}
+
 #[tokio::test]
 async fn a_call_during_an_outage_sends_no_acquire_and_leaves_no_release() {
     const CALLS: usize = 20;
@@ -130,14 +137,9 @@ async fn a_waiting_call_only_probes_until_the_outage_ends() {
     let pool = Pool::start().await;
     let locks = pool.connect().await;
     pool.begin_outage(&locks, TIMED_OUT).await;
-    let [waiting, cancelled] =
-        ["bad:waiting", "bad:cancelled"].map(|key| tokio::spawn(locks.lock(key).wait(SOON).acquire()));
-    for key in [":bad:waiting", ":bad:cancelled"] {
-        eventually(SOON, async || matches!(pool.commands_with(key), (3.., _) | (_, 1..))).await;
-        assert_eq!(pool.commands_with(key).1, 0, "{key}");
-    }
-    cancelled.abort();
-    cancelled.await.unwrap_err();
+    let waiting = tokio::spawn(locks.lock("bad:waiting").wait(SOON).acquire());
+    eventually(SOON, async || matches!(pool.commands_with(":bad:waiting"), (3.., _) | (_, 1..))).await;
+    assert_eq!(pool.commands_with(":bad:waiting").1, 0);
 
     pool.fail_with(None);
     waiting.await.unwrap().unwrap().release().await.unwrap();
@@ -149,7 +151,7 @@ async fn a_waiting_call_only_probes_until_the_outage_ends() {
 async fn the_keys_of_a_healthy_server_pay_one_probe_for_each_acquire_until_5_s_after_the_outage() {
     let pool = Pool::start().await;
     let locks = pool.connect().await;
-    let held = locks.lock("good:held").ttl(Duration::from_secs(3)).once(WINDOW).acquire().await.unwrap();
+    let held = locks.lock("good:held").once(WINDOW).acquire().await.unwrap();
     pool.begin_outage(&locks, TIMED_OUT).await;
 
     locks.lock("good:during").acquire().await.unwrap().release().await.unwrap();
@@ -159,8 +161,7 @@ async fn the_keys_of_a_healthy_server_pay_one_probe_for_each_acquire_until_5_s_a
     other.release().await.unwrap();
 
     // A renewal, the completion record and the release have no probe.
-    let (_, before) = pool.commands_with(":good:held");
-    eventually(SOON, async || pool.commands_with(":good:held").1 > before).await;
+    held.renew().await.unwrap();
     held.release().await.unwrap();
     assert_eq!(pool.commands_with(":good:held").0, 0);
 
@@ -168,11 +169,40 @@ async fn the_keys_of_a_healthy_server_pay_one_probe_for_each_acquire_until_5_s_a
     // The first call's release may still be in flight, and its failure would extend the 5 s.
     locks.inspect("good:held").await.unwrap();
     locks.lock("bad:recovered").acquire().await.unwrap().release().await.unwrap();
-    time::pause();
-    time::advance(Duration::from_secs(5)).await;
-    time::resume();
+    assert_eq!(pool.commands_with(":bad:recovered").0, 1);
+    skip_seconds(5).await;
     locks.lock("good:after").acquire().await.unwrap().release().await.unwrap();
     assert_eq!(pool.commands_with(":good:after").0, 0);
+}
+
+/// A full server accepts the first call's release, so only the probes show that the outage continues.
+#[tokio::test]
+async fn calls_keep_probing_for_as_long_as_the_server_is_full() {
+    let pool = Pool::start().await;
+    let locks = pool.connect().await;
+    pool.server.command::<()>(&["CONFIG", "SET", "maxmemory", "1"]).await;
+    error_of(locks.lock("first")).await;
+    for second in 0..12 {
+        skip_seconds(1).await;
+        error_of(locks.lock(format!("later:{second}"))).await;
+    }
+    assert_eq!(pool.commands_with(":later:"), (12, 0));
+}
+
+#[tokio::test]
+async fn a_call_that_is_cancelled_during_its_probe_leaves_no_lock() {
+    let pool = Pool::start().await;
+    let locks = pool.connect().await;
+    pool.begin_outage(&locks, TIMED_OUT).await;
+    for key in ["good:cancelled", "bad:cancelled"] {
+        assert!(locks.lock(key).acquire().now_or_never().is_none());
+    }
+    eventually(SOON, async || pool.commands_with(":cancelled").0 == 2).await;
+    pool.fail_with(None);
+    locks.shutdown().await;
+
+    assert_eq!(pool.commands_with(":bad:cancelled"), (1, 0));
+    assert_eq!(pool.server.keys().await, [""; 0]);
 }
 
 #[tokio::test]

@@ -414,6 +414,7 @@ impl<C: Connector> Store for RedisStore<C> {
             max_permits: MAX_BUILT_IN_PERMITS,
             shared: true,
             any_runtime: is_managed,
+            // After a proxy has failed a command, an acquire that probes can be overtaken. A Redlock node never probes.
             ordered: is_managed,
             // A grant that reached too few replicas is released again.
             reuse_owner: self.inner.settings.replicas == 0,
