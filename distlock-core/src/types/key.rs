@@ -21,6 +21,7 @@ use crate::types::{
 /// Two keys are equal if their full keys are equal. Cloning is cheap, because the string is
 /// reference-counted.
 #[derive(Clone)]
+#[allow(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct Key {
     /// The full key: `namespace:name`, or just the name if the namespace is empty.
     text: Arc<str>,
