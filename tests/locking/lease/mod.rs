@@ -8,6 +8,7 @@ use test_support::in_time;
 mod auto_traits;
 mod between_polls;
 mod blocking;
+mod busy;
 mod conflicts;
 mod durations;
 mod election_task;
