@@ -19,8 +19,8 @@ async fn main() -> Result<(), LockError> {
         locks.lock("report:7").ttl(Duration::from_secs(10)).wait(Duration::from_secs(2)).acquire().await?;
     println!("holding `{}`, valid for another {:?}", guard.key(), guard.remaining());
 
-    // `try_acquire` does not wait, so it returns `None` while the key is held.
-    match locks.lock("report:7").try_acquire().await? {
+    // While the key is held, `acquire` fails with `LockError::Busy`, and `acquire_or_none` returns `None`.
+    match locks.lock("report:7").acquire_or_none().await? {
         Some(_) => unreachable!("two holders"),
         None => println!("a second attempt gets nothing"),
     }
@@ -39,7 +39,7 @@ async fn main() -> Result<(), LockError> {
 
     // Dropping the guard would release the lock in the background. `release` waits until the key is free.
     guard.release().await?;
-    println!("released: {}", locks.lock("report:7").try_acquire().await?.is_some());
+    println!("released: {}", locks.lock("report:7").acquire_or_none().await?.is_some());
 
     // That last guard was dropped. Without `shutdown`, the process could exit before the key is released.
     locks.shutdown().await;

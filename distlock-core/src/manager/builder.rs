@@ -259,7 +259,7 @@ impl LockManagerBuilder {
     /// let one = LockManager::builder().store(store.clone()).build()?;
     /// let other = LockManager::builder().store(store).build()?;
     /// let _held = one.lock("order:42").acquire().await?;
-    /// assert!(other.lock("order:42").try_acquire().await?.is_none());
+    /// assert!(other.lock("order:42").acquire_or_none().await?.is_none());
     /// # Ok(()) }
     /// # let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     /// # runtime.block_on(example()).unwrap();

@@ -254,7 +254,7 @@ mod tests {
         future::poll_fn(|cx| service.poll_ready(cx)).await.unwrap();
         let call = service.call("a");
         tokio::time::sleep(Duration::from_millis(1)).await;
-        assert!(manager.lock("a").try_acquire().await.unwrap().is_some());
+        assert!(manager.lock("a").acquire_or_none().await.unwrap().is_some());
         drop(call);
     }
 }

@@ -14,7 +14,7 @@ async fn nests<T, F: Future<Output = AppResult<T>>>(call: impl Fn() -> F) {
             let holder = locks.lock(busy).acquire().await.unwrap();
             let check = async {
                 sleep(Duration::from_secs(1)).await;
-                let taken = locks.lock(other).try_acquire().await.unwrap().is_none();
+                let taken = locks.lock(other).acquire_or_none().await.unwrap().is_none();
                 assert_eq!(taken, is_held, "whether `{other}` is held while `{busy}` is waited for");
                 holder.release().await.unwrap();
             };
@@ -153,7 +153,7 @@ async fn the_body_is_refused_the_keys_of_both_attributes() {
 #[distributed_lock(key = "order:{id}", locks = old)]
 #[distributed_lock(key = "order:{id}", locks = new)]
 async fn at_two_managers(old: &LockManager, new: &LockManager, id: u8) -> AppResult<bool> {
-    let is_held = async |locks: &LockManager| locks.lock(format!("order:{id}")).try_acquire().await;
+    let is_held = async |locks: &LockManager| locks.lock(format!("order:{id}")).acquire_or_none().await;
     Ok(matches!(is_held(old).await, Err(LockError::Reentrant { .. }))
         && matches!(is_held(new).await, Err(LockError::Reentrant { .. })))
 }

@@ -19,7 +19,7 @@ async fn settings_reach_the_lock() {
         assert_eq!(remaining, Duration::from_secs(20) - Duration::from_millis(202));
         assert!(fence.is_some());
         // `at_least` keeps the key a little longer, and `wait` outlasts that.
-        assert!(locks.lock("s").try_acquire().await.unwrap().is_none());
+        assert!(locks.lock("s").acquire_or_none().await.unwrap().is_none());
         assert!(settings(20).await.is_ok());
         tokio::time::sleep(Duration::from_millis(11)).await;
         let _other = locks.lock("s").acquire().await.unwrap();

@@ -44,7 +44,7 @@ async fn a_busy_key_has_a_holder_with_30_s_left() {
         }
         other => panic!("{other:?}"),
     }
-    assert!(locks.manager().lock("job").try_acquire().await.unwrap().is_none());
+    assert!(locks.manager().lock("job").acquire_or_none().await.unwrap().is_none());
     assert!(locks.held().is_empty(), "no call holds it");
 }
 

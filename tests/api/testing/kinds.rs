@@ -67,7 +67,7 @@ async fn a_large_semaphore_can_be_busy_lost_and_released() {
     assert_eq!(locks.held().len(), 300);
 
     locks.busy("provider");
-    assert!(provider.clone().try_acquire().await.unwrap().is_none());
+    assert!(provider.clone().acquire_or_none().await.unwrap().is_none());
     let holders = locks.manager().inspect_all("provider").await.unwrap();
     assert_eq!((holders.len(), holders[0].id()), (300, None));
     locks.free("provider");

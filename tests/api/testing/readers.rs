@@ -22,7 +22,7 @@ async fn readers_counts_the_readers_of_one_key_and_no_writer() {
 #[tokio::test(start_paused = true)]
 async fn a_busy_key_keeps_readers_out() {
     let locks = TestLocks::new();
-    let try_read = || locks.manager().lock("catalog").shared().try_acquire();
+    let try_read = || locks.manager().lock("catalog").shared().acquire_or_none();
     locks.busy("catalog");
     assert!(try_read().await.unwrap().is_none());
     locks.free("catalog");

@@ -149,7 +149,7 @@ async fn a_client_that_disconnects_while_it_waits_leaves_the_queue() {
     request.abort();
     eventually(SOON, || async { server.wait_queue_of("lock:order:7").await.is_none() }).await;
     holder.release().await.unwrap();
-    assert!(shop.locks.lock("order:7").try_acquire().await.unwrap().is_some());
+    assert!(shop.locks.lock("order:7").acquire_or_none().await.unwrap().is_some());
 }
 
 #[tokio::test]

@@ -30,7 +30,7 @@ async fn keeper_works(locks: &LockManager) {
 
 pub(crate) async fn is_free(locks: &LockManager, within: Duration) {
     let deadline = Instant::now() + within;
-    while locks.lock("k").try_acquire().await.unwrap().is_none() {
+    while locks.lock("k").acquire_or_none().await.unwrap().is_none() {
         assert!(Instant::now() < deadline, "the key is not free after {within:?}");
         sleep(Duration::from_millis(10)).await;
     }

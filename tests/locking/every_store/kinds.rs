@@ -28,7 +28,7 @@ on_every_store!(at_least_keeps_the_key_locked_after_the_function_returns);
 async fn at_least_keeps_the_key_locked_after_the_function_returns(store: Fixture) {
     let (one, two) = store.two_managers().await;
     one.lock("nightly").at_least(LONG / 2).run(async {}).await.unwrap();
-    assert!(two.lock("nightly").try_acquire().await.unwrap().is_none());
+    assert!(two.lock("nightly").acquire_or_none().await.unwrap().is_none());
     let remaining = two.inspect("nightly").await.unwrap().unwrap().remaining.unwrap();
     assert!(remaining > LONG / 4 && remaining < LONG * 3 / 4, "{remaining:?}");
 
@@ -64,7 +64,7 @@ async fn a_semaphore_admits_one_waiter_for_each_released_permit(store: Fixture) 
     let provider = |locks: &LockManager| locks.lock("provider").permits(2);
     let guards = (provider(&one).acquire().await.unwrap(), provider(&one).acquire().await.unwrap());
     assert_eq!((guards.0.permit(), guards.1.permit()), (0, 1));
-    assert!(provider(&two).try_acquire().await.unwrap().is_none());
+    assert!(provider(&two).acquire_or_none().await.unwrap().is_none());
 
     let first = tokio::spawn(provider(&two).wait_forever().acquire());
     await_waiters(&one, "provider", 1).await;

@@ -26,7 +26,7 @@ async fn fill(managers: [&LockManager; 2], permits: usize) -> Vec<LockGuard> {
 }
 
 async fn is_full(locks: &LockManager, permits: usize) -> bool {
-    semaphore(locks, permits).try_acquire().await.unwrap().is_none()
+    semaphore(locks, permits).acquire_or_none().await.unwrap().is_none()
 }
 
 /// Asserts that `inspect_all` and `list` both show exactly these permits.

@@ -35,7 +35,7 @@ async fn the_example_lets_no_reader_overtake_a_waiting_writer(store: Fixture) {
     let reading = readers.lock("catalog").shared().acquire().await.unwrap();
     let writer = tokio::spawn(writers.lock("catalog").wait(TIMEOUT * 2).acquire());
     await_waiters(&readers, "catalog", 1).await;
-    assert!(readers.lock("catalog").shared().try_acquire().await.unwrap().is_none());
+    assert!(readers.lock("catalog").shared().acquire_or_none().await.unwrap().is_none());
     reading.release().await.unwrap();
     writer.await.unwrap().unwrap().release().await.unwrap();
 }

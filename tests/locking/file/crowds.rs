@@ -22,7 +22,7 @@ async fn a_semaphore_has_10_000_permits() {
     assert!(granted.into_iter().eq((0..MAX_BUILT_IN_PERMITS).map(Acquired::granted_permit)));
 
     let request = connect(&directory).await.lock("k").permits(MAX_BUILT_IN_PERMITS);
-    assert!(request.try_acquire().await.unwrap().is_none());
+    assert!(request.acquire_or_none().await.unwrap().is_none());
     let releases = owners.iter().map(|owner| store.release(&key, owner));
     assert!(unconstrained(try_join_all(releases)).await.unwrap().into_iter().all(|was_held| was_held));
     assert_eq!(store.inspect_all(&key).await.unwrap(), []);

@@ -102,7 +102,7 @@ async fn a_damaged_version_file_fails_connect_until_it_is_deleted() {
         "delete the file",
     );
     fs::remove_file(path).unwrap();
-    assert!(connect(&directory).await.lock("k").try_acquire().await.unwrap().is_none());
+    assert!(connect(&directory).await.lock("k").acquire_or_none().await.unwrap().is_none());
 }
 
 #[tokio::test]

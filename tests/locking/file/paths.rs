@@ -20,7 +20,7 @@ async fn every_spelling_of_a_directory_has_the_same_locks() {
         format!("FILE:{parent}/100% my+locks?namespace=lock"),
         format!("file://{parent}/link\n"),
     ] {
-        assert!(connect(url.clone()).await.lock("k").try_acquire().await.unwrap().is_none(), "{url}");
+        assert!(connect(url.clone()).await.lock("k").acquire_or_none().await.unwrap().is_none(), "{url}");
     }
 }
 

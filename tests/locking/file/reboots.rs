@@ -50,7 +50,7 @@ async fn an_intact_shard_of_an_earlier_boot_keeps_its_leases() {
     for modified in [UNIX_EPOCH, SystemTime::now() + LONG] {
         let directory = TempDir::new();
         set_modified(&install(&directory, SHARD_OF_K, &bytes(SHARD)), modified);
-        assert!(connect(&directory).await.lock("k").try_acquire().await.unwrap().is_none());
+        assert!(connect(&directory).await.lock("k").acquire_or_none().await.unwrap().is_none());
     }
 }
 
@@ -68,7 +68,7 @@ async fn with_the_clock_behind_a_lease_lasts_for_the_time_that_it_had_left() {
         let locks = connect(&directory).await;
         let remaining = locks.inspect("k").await.unwrap().unwrap().remaining.unwrap();
         assert!((LONG / 2..=LONG).contains(&remaining), "{remaining:?}");
-        assert!(locks.lock("k").try_acquire().await.unwrap().is_none());
+        assert!(locks.lock("k").acquire_or_none().await.unwrap().is_none());
     }
 }
 
@@ -78,8 +78,10 @@ async fn with_the_clock_behind_a_lease_expires_for_an_observer_and_for_short_liv
     install_ahead_of_the_clock(&directory, Duration::from_millis(200));
     let observer = connect(&directory).await;
     eventually(TIMEOUT, async || observer.inspect("k").await.unwrap().is_none()).await;
-    eventually(TIMEOUT, async || connect(&directory).await.lock("k").try_acquire().await.unwrap().is_some())
-        .await;
+    eventually(TIMEOUT, async || {
+        connect(&directory).await.lock("k").acquire_or_none().await.unwrap().is_some()
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -113,13 +115,13 @@ async fn neither_another_boot_id_nor_an_old_time_alone_ends_a_lease() {
     // A container with its own boot ID has written this shard.
     let directory = TempDir::new();
     install(&directory, SHARD_OF_K, &bytes(SHARD));
-    assert!(connect(&directory).await.lock("k").try_acquire().await.unwrap().is_none());
+    assert!(connect(&directory).await.lock("k").acquire_or_none().await.unwrap().is_none());
 
     let directory = TempDir::new();
     let locks = connect(&directory).await;
     let _held = locks.lock("k").acquire().await.unwrap();
     set_modified(&directory.locks().join(SHARD_OF_K), UNIX_EPOCH);
-    assert!(locks.lock("k").try_acquire().await.unwrap().is_none());
+    assert!(locks.lock("k").acquire_or_none().await.unwrap().is_none());
 }
 
 #[tokio::test]

@@ -162,7 +162,7 @@ async fn main() {
 }
 
 pub(super) async fn is_busy(locks: &LockManager) -> bool {
-    let guard = locks.lock("k").try_acquire().await.unwrap();
+    let guard = locks.lock("k").acquire_or_none().await.unwrap();
     let Some(guard) = guard else { return true };
     guard.release().await.unwrap();
     false
@@ -224,7 +224,7 @@ async fn only_the_dead_holders_of_a_shared_key_are_removed() {
     dead.kill();
     let taken_over = locks.lock("k").permits(2).acquire().await.unwrap();
     assert_eq!(taken_over.permit(), 0);
-    assert!(locks.lock("k").permits(2).try_acquire().await.unwrap().is_none());
+    assert!(locks.lock("k").permits(2).acquire_or_none().await.unwrap().is_none());
 
     let directory = TempDir::new();
     let locks = connect(&directory).await;

@@ -106,13 +106,13 @@ async fn a_body_that_returns_at_once_does_not_run_all_the_time() {
 async fn a_panic_reaches_the_caller_when_the_key_is_free() {
     let locks = LockManager::in_memory();
     let leading = locks.lock("scheduler").lead(|_| async {
-        assert!(locks.lock("scheduler").try_acquire().await.is_err(), "the body is in the call chain");
+        assert!(locks.lock("scheduler").acquire_or_none().await.is_err(), "the body is in the call chain");
         panic!("as the test wants");
         #[expect(unreachable_code, reason = "it has the type")]
         Break(())
     });
     AssertUnwindSafe(leading).catch_unwind().await.unwrap_err();
-    assert!(locks.lock("scheduler").try_acquire().await.unwrap().is_some());
+    assert!(locks.lock("scheduler").acquire_or_none().await.unwrap().is_some());
 }
 
 #[tokio::test]
@@ -142,9 +142,9 @@ async fn a_task_that_keeps_the_lease_keeps_the_key_until_it_loses_it() {
         Break(())
     });
     leading.await.unwrap();
-    assert!(locks.lock("scheduler").try_acquire().await.unwrap().is_none());
+    assert!(locks.lock("scheduler").acquire_or_none().await.unwrap().is_none());
     sleep(SECOND * 61).await;
-    assert!(locks.lock("scheduler").try_acquire().await.unwrap().is_some());
+    assert!(locks.lock("scheduler").acquire_or_none().await.unwrap().is_some());
 }
 
 #[tokio::test(start_paused = true)]

@@ -50,9 +50,9 @@ async fn what_is_done_stays_done_for_its_window_and_for_calls_with_once_alone() 
         let Err(LockError::AlreadyDone { key, holder, .. }) = &refused else { panic!("{refused:?}") };
         assert_eq!((&**key, holder.label.as_deref(), holder.kind), ("k", Some("pod-7"), HolderKind::Done));
         assert!(holder.remaining.is_some_and(|rest| !rest.is_zero() && rest <= window), "{holder:?}");
-        assert!(is_done(&other.lock("k").once(window).try_acquire().await));
+        assert!(is_done(&other.lock("k").once(window).acquire_or_none().await));
         // The key is free for all others, and what is done needs no lock.
-        let held = other.lock("k").try_acquire().await.unwrap().expect("it is free");
+        let held = other.lock("k").acquire_or_none().await.unwrap().expect("it is free");
         assert!(is_done(&work(one.lock("k").wait(SOON).once(window)).await));
         held.release().await.unwrap();
         let short = Duration::from_millis(400);

@@ -39,11 +39,11 @@ async fn a_body_keeps_its_lock_for_many_ttls() {
         // A third of the ttl is between two of them.
         for _ in 0..8 {
             renewed(&server, 1).await;
-            assert!(rival.lock("job").try_acquire().await.unwrap().is_none(), "a second holder");
+            assert!(rival.lock("job").acquire_or_none().await.unwrap().is_none(), "a second holder");
         }
     });
     held.await.unwrap();
-    assert!(rival.lock("job").try_acquire().await.unwrap().is_some());
+    assert!(rival.lock("job").acquire_or_none().await.unwrap().is_some());
 }
 
 #[tokio::test]

@@ -87,9 +87,9 @@ async fn a_busy_key_is_named_and_the_others_are_free_again() {
             "{busy}"
         );
         assert_eq!(began.elapsed(), wait);
-        assert!(locks.lock_all(["a", "b"]).try_acquire().await.unwrap().is_none());
-        assert!(locks.lock("a").try_acquire().await.unwrap().is_some(), "at once");
-        assert!(locks.lock("c").try_acquire().await.unwrap().is_some(), "at once");
+        assert!(locks.lock_all(["a", "b"]).acquire_or_none().await.unwrap().is_none());
+        assert!(locks.lock("a").acquire_or_none().await.unwrap().is_some(), "at once");
+        assert!(locks.lock("c").acquire_or_none().await.unwrap().is_some(), "at once");
     }
     drop(held);
 }
@@ -145,7 +145,7 @@ async fn max_hold_and_an_unrenewed_ttl_count_from_the_last_grant_and_end_all_lea
         let first = locks.lock("b").acquire().await.unwrap();
         let waits = tokio::spawn(lock.on_lost(OnLost::Finish).wait_forever().acquire());
         sleep(waits_for).await;
-        assert!(locks.lock("a").try_acquire().await.unwrap().is_none(), "the call keeps what it has");
+        assert!(locks.lock("a").acquire_or_none().await.unwrap().is_none(), "the call keeps what it has");
         first.release().await.unwrap();
         let (guard, began) = (waits.await.unwrap().unwrap(), Instant::now());
         assert!(guard.remaining() > SECOND * 19, "{:?}", guard.remaining());
@@ -181,10 +181,10 @@ async fn at_least_keeps_each_key() {
     locks.lock_all(["a", "b"]).at_least(SECOND * 10).run(async {}).await.unwrap();
     sleep(SECOND * 9).await;
     for key in ["a", "b"] {
-        assert!(locks.lock(key).try_acquire().await.unwrap().is_none());
+        assert!(locks.lock(key).acquire_or_none().await.unwrap().is_none());
     }
     sleep(SECOND * 2).await;
-    assert!(locks.lock_all(["a", "b"]).try_acquire().await.unwrap().is_some());
+    assert!(locks.lock_all(["a", "b"]).acquire_or_none().await.unwrap().is_some());
 }
 
 #[tokio::test(start_paused = true)]

@@ -26,7 +26,7 @@ async fn readers_that_always_overlap_do_not_starve_a_writer(store: Fixture) {
     let mut reading = read(&one).await;
     let waiting = wait_for(writer(&two));
     // Each reader stays until the next one has the key, so this only ends if a reader is refused.
-    while let Some(next) = reader(&one).try_acquire().await.unwrap() {
+    while let Some(next) = reader(&one).acquire_or_none().await.unwrap() {
         std::mem::replace(&mut reading, next).release().await.unwrap();
         yield_now().await;
     }

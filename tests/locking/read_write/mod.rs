@@ -55,7 +55,7 @@ async fn write(locks: &LockManager) -> LockGuard {
 }
 
 async fn is_busy(request: LockRequest) -> bool {
-    request.try_acquire().await.unwrap().is_none()
+    request.acquire_or_none().await.unwrap().is_none()
 }
 
 /// Starts a task that waits for a lock.

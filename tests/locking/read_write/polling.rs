@@ -41,7 +41,7 @@ async fn readers_that_always_overlap_do_not_starve_a_polling_writer() {
         let waiting = wait_for(writer(&writers));
         // Each reader stays until the next one has the key, so this only ends if a reader is refused.
         in_time(TIMEOUT, async {
-            while let Some(next) = reader(&readers).try_acquire().await.unwrap() {
+            while let Some(next) = reader(&readers).acquire_or_none().await.unwrap() {
                 std::mem::replace(&mut reading, next).release().await.unwrap();
             }
         })

@@ -55,7 +55,7 @@ async fn a_break_frees_a_key_that_nobody_waits_for() {
         let hangs = locks.lock("k").ttl(TTL).acquire().await.unwrap();
         let seen = locks.inspect("k").await.unwrap().unwrap();
         assert!(locks.break_lock(&seen).await.unwrap());
-        let successor = locks.lock("k").try_acquire().await.unwrap();
+        let successor = locks.lock("k").acquire_or_none().await.unwrap();
         assert_eq!(in_time(SOON, hangs.lost()).await, LostReason::NotOwner);
         // What the lost one sends does not touch its successor.
         drop(hangs);

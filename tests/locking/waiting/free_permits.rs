@@ -138,6 +138,6 @@ async fn a_call_without_wait_leaves_the_last_free_permit_to_a_waiter_that_polls(
     let waiter = wait_for(semaphore(&locks, 2));
     sleep(SECOND).await;
     held.remove(0).release().await.unwrap();
-    assert!(semaphore(&locks, 2).try_acquire().await.unwrap().is_none());
+    assert!(semaphore(&locks, 2).acquire_or_none().await.unwrap().is_none());
     assert!(super::gets(waiter).await.is_held());
 }

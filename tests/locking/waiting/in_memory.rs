@@ -109,7 +109,7 @@ async fn a_call_without_wait_does_not_overtake_a_waiter() {
     let waiter = wait_for(other.lock("k"));
     sleep(MOMENT).await;
     held.release().await.unwrap();
-    assert!(one.lock("k").try_acquire().await.unwrap().is_none());
+    assert!(one.lock("k").acquire_or_none().await.unwrap().is_none());
     assert!(gets(waiter).await.is_held());
 }
 
@@ -175,7 +175,7 @@ fn a_waiter_that_is_gone_blocks_nothing_even_if_its_runtime_never_runs_again() {
     idle.block_on(async { timeout(MOMENT, other.lock("k").wait_forever().acquire()).await }).unwrap_err();
     main.block_on(async {
         held.release().await.unwrap();
-        assert!(one.lock("k").try_acquire().await.unwrap().is_some());
+        assert!(one.lock("k").acquire_or_none().await.unwrap().is_some());
     });
 }
 
@@ -263,7 +263,7 @@ async fn a_wrapper_may_forward_any_of_the_methods_for_waiters() {
         let delay = if forwarded.contains(&"hint") { MOMENT } else { SECOND * 3 / 2 };
         let took = released_at.elapsed();
         assert!(took < (MOMENT * 10 + delay) * 5, "{forwarded:?}: {took:?}");
-        assert!(managers[1].lock("k").try_acquire().await.unwrap().is_some(), "{forwarded:?}");
+        assert!(managers[1].lock("k").acquire_or_none().await.unwrap().is_some(), "{forwarded:?}");
     }
 }
 

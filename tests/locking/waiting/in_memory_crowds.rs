@@ -34,7 +34,7 @@ async fn a_full_semaphore_of_10_000_serves_waiters_in_order_after_a_release_a_br
         assert_eq!(permit, number);
         owners.push(owner);
     }
-    assert!(request().try_acquire().await.unwrap().is_none());
+    assert!(request().acquire_or_none().await.unwrap().is_none());
     let mut waiters = Vec::new();
     for _ in 0..3 {
         waiters.push(wait_for(request()));

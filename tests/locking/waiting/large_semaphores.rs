@@ -81,7 +81,7 @@ async fn a_released_permit_is_granted_right_after_a_refusal() {
     let (locks, other) = (manager(server.url()).await, manager(server.url()).await);
     let mut held = take(&locks, 70, 70).await;
     for permit in [0, 5, 63, 64, 69] {
-        assert!(semaphore(&other, 70).try_acquire().await.unwrap().is_none());
+        assert!(semaphore(&other, 70).acquire_or_none().await.unwrap().is_none());
         held.remove(permit).release().await.unwrap();
         held.insert(permit, semaphore(&other, 70).acquire().await.unwrap());
         assert_eq!(held[permit].permit(), permit);
@@ -161,7 +161,7 @@ async fn a_call_without_wait_counts_the_free_keys_too() {
         let server = RedisServer::start();
         let locks = manager(server.url()).await;
         let waiters = join_all((0..waiting).map(|_| semaphore(&locks, 70).wait(SOON * 4).acquire()));
-        let (waiters, newcomer) = join(waiters, semaphore(&locks, 70).try_acquire()).await;
+        let (waiters, newcomer) = join(waiters, semaphore(&locks, 70).acquire_or_none()).await;
         let permits: BTreeSet<_> = waiters.iter().map(|guard| guard.as_ref().unwrap().permit()).collect();
         assert_eq!((permits.len(), newcomer.unwrap().is_some()), (waiting, is_granted));
     }
@@ -217,7 +217,7 @@ async fn a_large_semaphore_works_without_pub_sub() {
     let locks = manager(server.url()).await;
     let mut held = take(&locks, 66, 66).await;
     for permit in [65, 3] {
-        assert!(semaphore(&locks, 66).try_acquire().await.unwrap().is_none());
+        assert!(semaphore(&locks, 66).acquire_or_none().await.unwrap().is_none());
         held.remove(permit).release().await.unwrap();
         held.push(semaphore(&locks, 66).acquire().await.unwrap());
     }

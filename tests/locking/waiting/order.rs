@@ -93,11 +93,11 @@ async fn a_call_without_wait_does_not_overtake_waiters() {
     sleep(Duration::from_millis(1)).await;
     held.release().await.unwrap();
     // The key is free, and has a waiter.
-    assert!(locks.lock("k").try_acquire().await.unwrap().is_none());
+    assert!(locks.lock("k").acquire_or_none().await.unwrap().is_none());
     let guard = in_time(SECOND * 60, waiter).await.unwrap();
     guard.release().await.unwrap();
     assert!(
-        locks.lock("k").try_acquire().await.unwrap().is_some(),
+        locks.lock("k").acquire_or_none().await.unwrap().is_some(),
         "the wait queue ends with its last waiter"
     );
 }

@@ -64,8 +64,8 @@ async fn a_call_that_waits_holds_only_the_keys_below() {
     let held = rival.lock("b").acquire().await.unwrap();
     let waits = tokio::spawn(locks.lock_all(["c", "b", "a"]).wait_forever().acquire());
     eventually(SOON, || async { server.waiters_of("lock:b").await == 1 }).await;
-    assert!(rival.lock("a").try_acquire().await.unwrap().is_none());
-    let above = rival.lock("c").try_acquire().await.unwrap().expect("`c` is free");
+    assert!(rival.lock("a").acquire_or_none().await.unwrap().is_none());
+    let above = rival.lock("c").acquire_or_none().await.unwrap().expect("`c` is free");
     held.release().await.unwrap();
     eventually(SOON, || async { server.waiters_of("lock:c").await == 1 }).await;
     above.release().await.unwrap();

@@ -18,7 +18,7 @@ async fn two_managers() -> (Directory, LockManager, LockManager) {
 }
 
 async fn is_busy(request: LockRequest) -> bool {
-    let Some(guard) = request.try_acquire().await.unwrap() else { return true };
+    let Some(guard) = request.acquire_or_none().await.unwrap() else { return true };
     guard.release().await.unwrap();
     false
 }

@@ -142,7 +142,7 @@ async fn only_the_permit_of_the_killed_process_is_taken_over() {
     killed.kill();
     // Windows may release the file locks of a process only some time after its end.
     let _guard = locks.lock("k").permits(2).wait(TIMEOUT).acquire().await.unwrap();
-    assert!(directory.connect().await.lock("k").permits(2).try_acquire().await.unwrap().is_none());
+    assert!(directory.connect().await.lock("k").permits(2).acquire_or_none().await.unwrap().is_none());
 }
 
 #[tokio::test]

@@ -19,7 +19,7 @@ async fn the_permits_of_any_key_are_granted_and_handed_over() {
             held.push(lock.clone().acquire().await.unwrap());
             assert_eq!(held[permit].permit(), permit, "{name}");
         }
-        assert!(lock.clone().try_acquire().await.unwrap().is_none());
+        assert!(lock.clone().acquire_or_none().await.unwrap().is_none());
         let waiter = tokio::spawn(other.lock(name).permits(3).wait(SOON).acquire());
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
         held.remove(1).release().await.unwrap();

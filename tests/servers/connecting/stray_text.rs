@@ -133,7 +133,7 @@ async fn an_encoded_character_is_part_of_the_namespace_on_every_store() {
             let by_builder = builder(url.clone()).namespace(namespace).connect().await.unwrap();
             let by_url = builder(format!("{url}?namespace={written}")).connect().await.unwrap();
             let _held = by_builder.lock("job").acquire().await.unwrap();
-            assert!(by_url.lock("job").try_acquire().await.unwrap().is_none(), "{url}: {written}");
+            assert!(by_url.lock("job").acquire_or_none().await.unwrap().is_none(), "{url}: {written}");
         }
     }
 }

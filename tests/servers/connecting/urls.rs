@@ -179,7 +179,7 @@ async fn a_urls_parameters_are_settings_of_the_manager() {
     let databases: String = server.command(&["INFO", "keyspace"]).await;
     assert!(databases.contains("db3:keys=1"), "{databases}");
     let others = long_timeouts::connect(format!("{}3?namespace=shop", server.url())).await.unwrap();
-    assert!(others.lock("k").try_acquire().await.unwrap().is_none());
+    assert!(others.lock("k").acquire_or_none().await.unwrap().is_none());
     guard.release().await.unwrap();
 }
 

@@ -198,7 +198,7 @@ async fn a_check_keeps_only_its_own_permit() {
     assert_eq!(successor.permit(), unchecked.permit());
     assert_eq!(sqlstate(db.check(&unchecked.ticket()).await), LOST);
     db.check(&successor.ticket()).await.unwrap();
-    assert!(request.clone().try_acquire().await.unwrap().is_none());
+    assert!(request.clone().acquire_or_none().await.unwrap().is_none());
 
     transaction.commit().await;
     assert_eq!(request.acquire().await.unwrap().permit(), checked.permit());

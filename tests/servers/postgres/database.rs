@@ -140,7 +140,7 @@ pub(crate) async fn enqueue(store: &PostgresStore, name: &str, owner: &OwnerToke
 }
 
 pub(crate) async fn is_busy(locks: &LockManager, name: &str) -> bool {
-    in_time(SOON, locks.lock(name).try_acquire()).await.unwrap().is_none()
+    in_time(SOON, locks.lock(name).acquire_or_none()).await.unwrap().is_none()
 }
 
 /// Returns the SQLSTATE of a statement that must fail.

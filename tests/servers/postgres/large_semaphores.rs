@@ -180,7 +180,7 @@ async fn version_1_shares_the_permits_below_64_and_leaves_the_others_alone() {
     let mut guards = vec![semaphore().acquire().await.unwrap(), semaphore().acquire().await.unwrap()];
     assert!(guards[1].permit() >= 64, "the lower permits are left to version 1");
     assert_eq!(granted_permit(&version_1(&db, "acquire", OLD_OWNER, 64).await), "1");
-    while let Some(guard) = semaphore().try_acquire().await.unwrap() {
+    while let Some(guard) = semaphore().acquire_or_none().await.unwrap() {
         guards.push(guard);
     }
     guards.sort_by_key(distlock::LockGuard::permit);

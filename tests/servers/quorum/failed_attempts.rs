@@ -22,7 +22,7 @@ async fn an_attempt_that_fails_keeps_no_node() {
                 node.acquire(&key, &other, ttl, false).await.unwrap();
             }
         }
-        assert!(locks.lock("k").ttl(ttl).try_acquire().await.unwrap().is_none());
+        assert!(locks.lock("k").ttl(ttl).acquire_or_none().await.unwrap().is_none());
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert!(nodes[free].inspect(&key).await.unwrap().is_none(), "node {free}");
         for node in &nodes {
@@ -66,7 +66,7 @@ async fn lease_survives_late_commands(nodes: [Arc<LateNode>; 3], locks: LockMana
     let guard = waiter.await.unwrap().unwrap();
     let others = LockManager::quorum(nodes.each_ref().map(|node| node.store.clone())).unwrap();
     for _ in 0..600 {
-        let other = others.lock("k").ttl(ttl).try_acquire().await.unwrap();
+        let other = others.lock("k").ttl(ttl).acquire_or_none().await.unwrap();
         assert!(other.is_none() || !guard.is_held(), "two owners hold the key");
         sleep(Duration::from_millis(1)).await;
     }

@@ -25,7 +25,7 @@ async fn two_distant_sentinels_outvote_a_near_one() {
     let url = format!("redis-sentinel://{}/{}", hosts.join(","), Watched::SERVICE);
 
     let _held = long_timeouts::connect(new.url()).await.unwrap().lock("k").acquire().await.unwrap();
-    let second_grant = long_timeouts::connect(url).await.unwrap().lock("k").try_acquire().await.unwrap();
+    let second_grant = long_timeouts::connect(url).await.unwrap().lock("k").acquire_or_none().await.unwrap();
     assert!(second_grant.is_none());
 }
 
@@ -96,7 +96,7 @@ async fn two_addresses_of_one_server_outvote_another_server_with_the_manuals_acl
     let _held = long_timeouts::connect(&url).await.unwrap().lock("k").acquire().await.unwrap();
     assert!(new.has("lock:k").await);
     sentinels[0].stop();
-    assert!(long_timeouts::connect(&url).await.unwrap().lock("k").try_acquire().await.unwrap().is_none());
+    assert!(long_timeouts::connect(&url).await.unwrap().lock("k").acquire_or_none().await.unwrap().is_none());
 
     // The keys that identify a server are not listed as locks, and expire.
     let mut holders = long_timeouts::connect(new.url()).await.unwrap().list("");

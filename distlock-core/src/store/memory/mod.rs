@@ -50,9 +50,9 @@ use hint::Listener;
 /// let one = LockManager::builder().store(store.clone()).build()?;
 /// let other = LockManager::builder().store(store).build()?;
 /// let held = one.lock("order:42").acquire().await?;
-/// assert!(other.lock("order:42").try_acquire().await?.is_none());
+/// assert!(other.lock("order:42").acquire_or_none().await?.is_none());
 /// held.release().await?;
-/// assert!(other.lock("order:42").try_acquire().await?.is_some());
+/// assert!(other.lock("order:42").acquire_or_none().await?.is_some());
 /// # Ok(()) }
 /// # let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
 /// # runtime.block_on(example()).unwrap();

@@ -112,7 +112,7 @@ async fn a_client_that_goes_away_frees_the_key() {
     let call = tokio::spawn(async move { client.fulfil(call("acme")).await });
     shop.begun.acquire().await.unwrap().forget();
     call.abort();
-    let is_free = async || manager.lock("tenant:acme").try_acquire().await.unwrap().is_some();
+    let is_free = async || manager.lock("tenant:acme").acquire_or_none().await.unwrap().is_some();
     eventually(SOON, is_free).await;
 }
 

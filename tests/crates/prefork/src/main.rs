@@ -79,7 +79,7 @@ fn outlasts_a_child(url: &str) -> bool {
             let is_held = async {
                 // On the file store, another manager would take the key over if the parent looked dead.
                 let other = LockManager::connect(url).await.expect("a server");
-                other.lock("parent").try_acquire().await.expect("a response").is_none()
+                other.lock("parent").acquire_or_none().await.expect("a response").is_none()
                     && guard.renew().await.is_ok()
                     && dropped.renew().await.is_ok()
             };
@@ -123,7 +123,7 @@ fn run_worker(url: &str) -> ! {
     runtime().block_on(async {
         let locks = LockManager::connect(url).await.expect("a server");
         // Without renewal, the lease also outlasts this worker on the file store.
-        let guard = locks.lock("k").renew(false).try_acquire().await.expect("an answer");
+        let guard = locks.lock("k").renew(false).acquire_or_none().await.expect("an answer");
         let holder = locks.inspect("k").await.expect("an answer").expect("a worker holds the key");
         let own_label = format!(":{}", std::process::id());
         let is_granted = guard.is_some() && holder.label.is_some_and(|label| label.ends_with(&own_label));

@@ -33,7 +33,7 @@ async fn locked<T, E: Display, F: Future<Output = Result<T, E>>>(
 }
 
 async fn is_free(locks: &LockManager, key: &str) -> bool {
-    let Some(guard) = locks.lock(key).try_acquire().await.unwrap() else { return false };
+    let Some(guard) = locks.lock(key).acquire_or_none().await.unwrap() else { return false };
     guard.release().await.unwrap();
     true
 }

@@ -91,5 +91,5 @@ async fn a_waiter_that_gives_up_holds_nobody_up() {
     held.release().await.unwrap();
     let guard = timeout(Duration::from_millis(10), staying).await.expect("at once").unwrap().unwrap();
     guard.release().await.unwrap();
-    assert!(two.lock("k").try_acquire().await.unwrap().is_some());
+    assert!(two.lock("k").acquire_or_none().await.unwrap().is_some());
 }

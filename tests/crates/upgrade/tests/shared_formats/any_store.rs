@@ -89,7 +89,7 @@ async fn the_old_version_shares_the_first_64_permits_of_a_large_semaphore() {
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let semaphore = || locks.lock("k").permits(300);
     let mut guards = Vec::new();
-    while let Some(guard) = semaphore().try_acquire().await.unwrap() {
+    while let Some(guard) = semaphore().acquire_or_none().await.unwrap() {
         guards.push(guard);
     }
     guards.sort_by_key(LockGuard::permit);
@@ -115,7 +115,7 @@ async fn the_old_version_shares_the_first_64_permits_of_a_large_semaphore() {
     old.succeed("b").await;
     let next = timeout(TIMEOUT, waiter).await.unwrap().unwrap().unwrap();
     assert_eq!(next.permit(), number);
-    assert!(semaphore().try_acquire().await.unwrap().is_none());
+    assert!(semaphore().acquire_or_none().await.unwrap().is_none());
 }
 
 #[tokio::test]
@@ -198,7 +198,7 @@ async fn an_old_writer_waits_for_earlier_readers_and_goes_before_later_ones() {
         let second = reader().acquire().await.unwrap();
         writer.send("w fenced").await;
         server.until_queued(1).await;
-        assert!(reader().try_acquire().await.unwrap().is_none(), "a reader passed the writer");
+        assert!(reader().acquire_or_none().await.unwrap().is_none(), "a reader passed the writer");
         let later = tokio::spawn(reader().wait_forever().acquire());
         server.until_queued(2).await;
 
@@ -208,7 +208,7 @@ async fn an_old_writer_waits_for_earlier_readers_and_goes_before_later_ones() {
         second.release().await.unwrap();
 
         writer.next_grant().await;
-        assert!(reader().try_acquire().await.unwrap().is_none(), "a reader joined the writer");
+        assert!(reader().acquire_or_none().await.unwrap().is_none(), "a reader joined the writer");
         assert!(!later.is_finished(), "the waiting reader joined the writer");
         writer.succeed("w").await;
         first = timeout(TIMEOUT, later).await.unwrap().unwrap().unwrap();
