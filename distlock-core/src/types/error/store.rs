@@ -206,7 +206,8 @@ pub enum StoreErrorKind {
     /// of the same call was lost.
     ///
     /// Usually the TTL is too short for the network's latency, or the process or server was paused. Retry the
-    /// call, and raise the TTL if the error persists.
+    /// call, and raise the TTL if the error persists. A future that is not polled for a TTL can also get this error,
+    /// as in `buffer_unordered` with a slow reader.
     TooLate,
     /// Too many Redlock nodes failed for the others to determine a result.
     ///
