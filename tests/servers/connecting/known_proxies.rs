@@ -6,10 +6,11 @@ use std::{
 };
 
 use distlock::{CheckState, CheckSubject, LockError, StoreErrorKind};
+use futures_util::future::join_all;
 use test_support::{Proxy, RedisServer, RewritingProxy, Words, eventually, in_time};
 use tokio::time::sleep;
 
-use super::{SOON, works};
+use super::{SOON, lazy, wait_in_queue, works};
 use crate::long_timeouts;
 
 /// Checks that a lock is renewed in the background, and that a fenced waiter gets it after its release.
@@ -120,14 +121,49 @@ async fn locks_work_behind_twemproxy() {
     diagnosis_reports_polling(&mock.url()).await;
 }
 
-/// Replies as older versions of Envoy do. Before AUTH, the server's own NOAUTH stands in for Envoy's.
-async fn envoy(server: &RedisServer, outage: Outage) -> RewritingProxy {
-    RewritingProxy::to(server.port(), move |words| match &*String::from_utf8_lossy(&words[0]) {
-        "AUTH" | "PING" | "GET" | "SET" | "PTTL" | "EXISTS" | "ZCARD" | "EVAL" | "EVALSHA" => {
-            outage.forward(words)
+/// How a version of Envoy responds to `INFO`.
+#[derive(Debug, Clone, Copy)]
+enum Info {
+    /// As in versions without support for the command.
+    Rejected,
+    /// As in 1.36, with one server behind the proxy.
+    Forwarded,
+    /// As from 1.37 on: the mode is always `cluster`, and the sections on persistence and replication are missing.
+    Rewritten,
+}
+
+const EVERY_ENVOY: [Info; 3] = [Info::Rejected, Info::Forwarded, Info::Rewritten];
+
+const ENVOY_INFO: &str = "
+    local info = ''
+    for _, section in ipairs({'server', 'clients', 'memory', 'stats', 'cpu'}) do
+        info = info .. redis.call('INFO', section) .. '\\r\\n'
+    end
+    return string.gsub(info, '%a+_mode:standalone', 'redis_mode:cluster') .. '# Cluster\\r\\ncluster_enabled:1\\r\\n'";
+
+/// The microseconds count from 1970, and not from the start of the second.
+const ENVOY_TIME: &str = "
+    local time = redis.call('TIME')
+    return {time[1], time[1] .. string.format('%06d', time[2])}";
+
+/// Replies as Envoy's Redis proxy does. Before AUTH, the server's own NOAUTH stands in for Envoy's.
+async fn envoy(server: &RedisServer, info: Info, outage: Outage) -> RewritingProxy {
+    let script = |code: &str| ["EVAL", code, "0"].map(|word| word.as_bytes().to_vec()).into();
+    RewritingProxy::to(server.port(), move |words| match (&*String::from_utf8_lossy(&words[0]), info) {
+        ("AUTH" | "PING" | "GET" | "SET" | "PTTL" | "EXISTS" | "EVAL" | "EVALSHA", _)
+        | ("ZCARD" | "ZRANGE" | "ZSCORE", _) => outage.forward(words),
+        ("TIME", _) => script(ENVOY_TIME),
+        ("INFO", Info::Rewritten) => script(ENVOY_INFO),
+        ("HELLO", Info::Rewritten) if words.get(1).is_some_and(|version| version == b"3") => {
+            RewritingProxy::error("NOPROTO unsupported protocol version")
         }
-        _ if words.len() == 1 => RewritingProxy::error("invalid request"),
-        name => RewritingProxy::error(&format!("unsupported command '{name}'")),
+        ("INFO", Info::Forwarded) | ("HELLO" | "CONFIG", Info::Rewritten) => words,
+        ("SELECT", Info::Forwarded | Info::Rewritten) => words,
+        (_, Info::Rejected) if words.len() == 1 => RewritingProxy::error("invalid request"),
+        (name, Info::Rejected) => RewritingProxy::error(&format!("unsupported command '{name}'")),
+        (name, _) => {
+            RewritingProxy::error(&format!("ERR unknown command '{name}', with args beginning with: "))
+        }
     })
     .await
 }
@@ -199,30 +235,113 @@ async fn a_manager_connects_to_twemproxy_although_a_server_of_its_pool_is_down()
 /// The replies are from `ResponseValues` in Envoy's `redis_proxy` filter.
 #[tokio::test]
 async fn an_outage_behind_envoy_does_no_harm() {
-    let (server, outage) = (RedisServer::start(), Outage::default());
-    let proxy = envoy(&server, outage.clone()).await;
-    for case in [("no upstream host", false), ("upstream failure", true)] {
-        outage_does_no_harm(&server, &proxy, &outage, case).await;
+    for info in EVERY_ENVOY {
+        let (server, outage) = (RedisServer::start(), Outage::default());
+        let proxy = envoy(&server, info, outage.clone()).await;
+        for case in [("no upstream host", false), ("upstream failure", true)] {
+            outage_does_no_harm(&server, &proxy, &outage, case).await;
+        }
     }
 }
 
 #[tokio::test]
 async fn locks_work_behind_a_mock_of_envoy() {
-    let server = RedisServer::start();
-    let proxy = envoy(&server, Outage::default()).await;
-    locks_work_through(&proxy.url(), &server).await;
-    diagnosis_reports_polling(&proxy.url()).await;
+    let servers = EVERY_ENVOY.map(|info| (info, RedisServer::start()));
+    join_all(servers.iter().map(async |(info, server)| {
+        let proxy = envoy(server, *info, Outage::default()).await;
+        locks_work_through(&proxy.url(), server).await;
+        diagnosis_reports_polling(&proxy.url()).await;
+    }))
+    .await;
 }
 
 #[tokio::test]
 async fn a_password_works_behind_a_mock_of_envoy() {
     let server = RedisServer::start_with(&["--requirepass", "s3cret"]);
-    let proxy = envoy(&server, Outage::default()).await;
-    let url = |login: &str| format!("redis://{login}127.0.0.1:{}/", proxy.port());
-    works(&long_timeouts::connect(url(":s3cret@")).await.unwrap()).await;
-    for (login, cause) in [(":wrong@", "rejected the username or password"), ("", "requires a password")] {
-        let error = long_timeouts::connect(url(login)).await.unwrap_err();
-        assert!(error.to_string().contains(cause), "{login}: {error}");
+    for info in EVERY_ENVOY {
+        let proxy = envoy(&server, info, Outage::default()).await;
+        let url = |login: &str| format!("redis://{login}127.0.0.1:{}/", proxy.port());
+        works(&long_timeouts::connect(url(":s3cret@")).await.unwrap()).await;
+        for (login, cause) in [(":wrong@", "rejected the username or password"), ("", "requires a password")]
+        {
+            let error = long_timeouts::connect(url(login)).await.unwrap_err();
+            assert!(error.to_string().contains(cause), "{info:?}, {login}: {error}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn another_database_than_0_is_refused_behind_envoy() {
+    let server = RedisServer::start();
+    let proxy = envoy(&server, Info::Rewritten, Outage::default()).await;
+    let url = |end: &str| format!("{}{end}", proxy.url());
+    let client = redis::Client::open(url("2")).unwrap();
+    let builder = long_timeouts::builder;
+    for builder in [builder().url(url("2")), builder().url(url("?db=2")), builder().client(client)] {
+        let error = builder.connect().await.unwrap_err();
+        assert!(matches!(error, LockError::Config { .. }), "{error}");
+        let text = error.to_string();
+        assert!(text.contains("Envoy") && text.contains("use database 0"), "{text}");
+    }
+    assert!(matches!(lazy(&url("2")).lock("k").acquire().await, Err(LockError::Config { .. })));
+    works(&long_timeouts::connect(url("0")).await.unwrap()).await;
+}
+
+#[tokio::test]
+async fn redlock_is_refused_behind_envoy() {
+    let server = RedisServer::start();
+    let proxy = envoy(&server, Info::Rewritten, Outage::default()).await;
+    for parameters in ["", "?restart_delay=0s"] {
+        let url = format!("redlock://127.0.0.1:{}{parameters}", proxy.port());
+        let text = long_timeouts::connect(url).await.unwrap_err().to_string();
+        assert!(text.contains("Envoy") && text.contains("connect to each node directly"), "{text}");
+    }
+}
+
+#[tokio::test]
+async fn a_diagnosis_reports_what_envoy_hides_as_unknown() {
+    use CheckSubject::{Kind, Persistence, Replication, Role};
+
+    let server = RedisServer::start_with(&["--appendonly", "yes", "--save", ""]);
+    let proxy = envoy(&server, Info::Rewritten, Outage::default()).await;
+    let diagnosis = lazy(&proxy.url()).diagnose().await;
+    for subject in [Kind, Role, Persistence, Replication] {
+        let check = diagnosis.servers[0].check(subject).unwrap();
+        assert_eq!(check.state, CheckState::Unknown, "{check:?}");
+    }
+}
+
+#[tokio::test]
+async fn the_time_of_envoy_is_not_taken_for_the_servers_clock() {
+    let server = RedisServer::start();
+    for info in EVERY_ENVOY {
+        let proxy = envoy(&server, info, Outage::default()).await;
+        let diagnosis = lazy(&proxy.url()).diagnose().await;
+        assert!(diagnosis.servers[0].clock.is_none(), "{info:?}: {diagnosis}");
+    }
+}
+
+/// Waiters only join the queue without Envoy, as when a service connects directly and the CLI does not.
+#[tokio::test]
+async fn inspection_reports_waits_and_high_permits_behind_envoy() {
+    const TTL: Duration = Duration::from_secs(600);
+    let server = RedisServer::start();
+    let (one, other) = (lazy(&server.url()), lazy(&server.url()));
+    let _holder = one.lock("k").ttl(TTL).acquire().await.unwrap();
+    let _waiter = wait_in_queue(&server, &other).await;
+    let semaphore = || one.lock("provider").permits(100).ttl(TTL);
+    let guards = [semaphore().acquire().await.unwrap(), semaphore().acquire().await.unwrap()];
+    assert!(guards[1].permit() >= 64);
+
+    for info in EVERY_ENVOY {
+        let proxy = envoy(&server, info, Outage::default()).await;
+        let locks = lazy(&proxy.url());
+        let wait = locks.inspect("k").await.unwrap().unwrap().longest_wait.unwrap();
+        assert!(!wait.is_zero() && wait < TTL, "{info:?}: {wait:?}");
+        let holders = locks.inspect_all("provider").await.unwrap();
+        assert_eq!(holders.len(), guards.len(), "{info:?}");
+        let remaining = holders[1].remaining.unwrap();
+        assert!(remaining > TTL / 2 && remaining <= TTL, "{info:?}: {remaining:?}");
     }
 }
 

@@ -353,6 +353,11 @@ pub(super) fn remaining(pttl: i64) -> Option<Duration> {
     }
 }
 
+/// Converts a `TIME` reply. Envoy's second field also includes the whole seconds.
+pub(super) fn micros_since_1970((seconds, micros): (u64, u64)) -> u64 {
+    seconds.saturating_mul(1_000_000).saturating_add(micros % 1_000_000)
+}
+
 /// Converts the reply to a renewal or release into whether the owner held the key.
 pub(super) fn owned(reply: Result<i64>) -> Result<bool> {
     match reply {
