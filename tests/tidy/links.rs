@@ -63,15 +63,24 @@ fn target_on_github(label: &str) -> String {
     }
 }
 
-/// Returns the target of a label in rustdoc.
-fn target_in_rustdoc(label: &str) -> String {
+/// Returns the repository's URL from the manifest, or `None` while that is a placeholder.
+fn repository() -> Option<String> {
+    let manifest = text("Cargo.toml");
+    let url = manifest.lines().find_map(|line| line.strip_prefix("repository = ")).expect("a repository");
+    url.contains("://").then(|| url.trim_matches('"').to_owned())
+}
+
+/// Returns the target of a label in rustdoc. Pages that rustdoc lacks are in the repository.
+fn target_in_rustdoc(label: &str, repository: Option<&str>) -> String {
     let (page, anchor) = split_label(label);
     if page == "attribute" {
         return format!("macro@crate::distributed_lock{anchor}");
     }
     let file = format!("docs/{page}.md");
     if file == INDEX || !root().join(file).exists() {
-        return "crate::guide#more-pages".to_owned();
+        let Some(repository) = repository else { return "crate::guide#more-pages".to_owned() };
+        let path = format!("docs/{}", target_on_github(label)).replace("docs/../", "");
+        return format!("{repository}/blob/main/{path}");
     }
     // `file` is also the name of a macro.
     let kind = if page == "file" { "mod@" } else { "" };
@@ -90,9 +99,12 @@ fn labels(line: &str) -> impl Iterator<Item = &str> {
     brackets.filter_map(move |(rest, (name, after))| {
         // In `[jobs.md][label]`, the next bracket follows directly, and the first one only has the text.
         let is_text = after.starts_with('(') || after.is_empty() && line.contains(&format!("[{rest}["));
-        let names_page = !name.contains(' ') && (name.contains(".md") || name.contains('#') || name == "cli");
-        (names_page && !is_text).then_some(name)
+        (names_page(name) && !is_text).then_some(name)
     })
+}
+
+fn names_page(label: &str) -> bool {
+    !label.contains(' ') && (label.contains(".md") || label.contains('#') || label == "cli")
 }
 
 #[test]
@@ -137,31 +149,50 @@ fn used_labels(page: &str) -> BTreeSet<String> {
     lines.flat_map(|line| labels(&line).map(str::to_owned).collect::<Vec<_>>()).collect()
 }
 
-/// Returns what has to change in `file`, so that it defines exactly these labels of pages.
-fn changes(file: &str, labels: &BTreeSet<String>, target: fn(&str) -> String) -> Vec<String> {
-    let text = text(file);
-    let is_link_to_page = |line: &&str| definition(line).is_some_and(|(_, target)| !target.contains("://"));
+/// Returns the lines that define these labels.
+fn definitions(labels: &BTreeSet<String>, target: impl Fn(&str) -> String) -> BTreeSet<String> {
+    labels.iter().map(|label| format!("[{label}]: {}", target(label))).collect()
+}
+
+/// Returns what has to change in a file's text, so that it has exactly these definitions for pages.
+fn changes(file: &str, text: &str, needed: &BTreeSet<String>) -> Vec<String> {
+    let is_link_to_page = |line: &&str| {
+        definition(line).is_some_and(|(label, target)| names_page(label) || !target.contains("://"))
+    };
     let defined: BTreeSet<_> = text.lines().filter(is_link_to_page).map(str::to_owned).collect();
-    let needed: BTreeSet<_> = labels.iter().map(|label| format!("[{label}]: {}", target(label))).collect();
     let missing = needed.difference(&defined).map(|line| format!("{file}: add {line}"));
-    missing.chain(defined.difference(&needed).map(|line| format!("{file}: remove {line}"))).collect()
+    missing.chain(defined.difference(needed).map(|line| format!("{file}: remove {line}"))).collect()
 }
 
 #[test]
 fn every_label_is_defined_for_github_and_for_rustdoc() {
     let mut complaints = Vec::new();
-    let mut in_rustdoc = BTreeSet::new();
-    for (file, page) in manual() {
+    let (mut in_guide, mut in_index) = (BTreeSet::new(), BTreeSet::new());
+    for (file, page) in manual().into_iter().chain([(INDEX.to_owned(), text(INDEX))]) {
         let labels = used_labels(&page);
-        complaints.extend(changes(&file, &labels, target_on_github));
-        in_rustdoc.extend(labels);
+        complaints.extend(changes(&file, &page, &definitions(&labels, target_on_github)));
+        if file == INDEX { &mut in_index } else { &mut in_guide }.extend(labels);
     }
-    complaints.extend(changes(RUSTDOC_LINKS, &in_rustdoc, target_in_rustdoc));
 
-    let in_index = used_labels(&text(INDEX));
-    complaints.extend(changes(INDEX, &in_index, target_on_github));
-    complaints.extend(changes(RUSTDOC_INDEX_LINKS, &in_index, target_in_rustdoc));
+    let repository = repository();
+    for (file, labels) in [(RUSTDOC_LINKS, in_guide), (RUSTDOC_INDEX_LINKS, in_index)] {
+        let needed = definitions(&labels, |label| target_in_rustdoc(label, repository.as_deref()));
+        if env::var_os("UPDATE_LINKS").is_some() {
+            let lines: String = needed.iter().flat_map(|line| [line.as_str(), "\n"]).collect();
+            fs::write(root().join(file), lines).unwrap_or_else(|error| panic!("{file}: {error}"));
+        }
+        complaints.extend(changes(file, &text(file), &needed));
+    }
     none(complaints);
+}
+
+#[test]
+fn a_label_can_lead_to_the_repository() {
+    let labels = BTreeSet::from(["cli#install".to_owned()]);
+    let needed = definitions(&labels, |label| target_in_rustdoc(label, Some("https://example.com/distlock")));
+    let line = "[cli#install]: https://example.com/distlock/blob/main/distlock-cli/README.md#install";
+    none(changes("links.md", line, &needed));
+    assert_eq!(changes("links.md", line, &BTreeSet::new()), [format!("links.md: remove {line}")]);
 }
 
 /// rustdoc does not check anchors, and renames a heading whose anchor it needs for itself.
