@@ -2,7 +2,8 @@
 # Follows the README in an existing project with an old lock file: runs its install commands and the remedy for that
 # lock file, then starts its program and sends its `curl` calls. Then it locks an ordinary handler with `respond`.
 #
-# The commands use a git URL, because Cargo upgrades a project's locked crates for a path dependency, but not for a git one.
+# distlock always comes from a git snapshot of the working tree, because the registry does not have these sources yet.
+# Git is also the harder case: Cargo upgrades a project's locked crates for a path dependency, but not for a git one.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 repository=$PWD
@@ -20,6 +21,14 @@ fail() {
 # Prints the first code block in that language from the standard input.
 first_block() {
     awk -v fence='```'"$1" '$0 == fence && !done { inside = 1; next } inside && /^```/ { inside = 0; done = 1 } inside'
+}
+
+# Prints the commands from the standard input, with the snapshot in place of the repository's URL.
+with_snapshot() {
+    local commands url
+    commands=$(cat)
+    url=$(sed -n 's/^repository = "\(.*\)"$/\1/p' "$repository/Cargo.toml")
+    echo "${commands//"$url"/file://$snapshot}"
 }
 
 clean_up() {
@@ -69,21 +78,21 @@ locked_crates() {
 }
 locked_crates >"$scratch/crates-before"
 
-commands=$(sed -n '/^## Install/,$p' "$repository/README.md" | first_block sh)
-if bash -euxc "${commands//"<the repository's URL>"/file://$snapshot}" 2>"$scratch/errors" && cargo fetch 2>>"$scratch/errors"; then
-    fail "Cargo accepted tokio $old_tokio, so the README's remedy was not tested"
+commands=$(sed -n '/^## Install/,$p' "$repository/README.md" | first_block sh | with_snapshot |
+    sed "/^cargo add distlock/{ / --git /!s|\$| --git file://$snapshot|; }")
+if bash -euxc "$commands" 2>"$scratch/errors" && cargo fetch 2>>"$scratch/errors"; then
+    fail "Cargo accepted tokio $old_tokio, so the manual's remedy was not tested"
 fi
 cat "$scratch/errors"
-# The README quotes this message, and names the remedy.
-# shellcheck disable=SC2016
-grep -qF 'failed to select a version for `tokio`' "$repository/README.md"
-grep -qF 'cargo update tokio redis' "$repository/README.md"
+# The manual quotes this message, and names the remedy.
+grep -qF 'failed to select a version' "$repository/docs/installing.md"
+grep -qF 'cargo update tokio redis' "$repository/docs/installing.md"
 # A failed update writes nothing, so each crate that Cargo names is added to the same command.
 too_old=()
 while true; do
     # shellcheck disable=SC2016
     crate=$(sed -n 's/^error: failed to select a version for `\([^`]*\)`.*/\1/p' "$scratch/errors")
-    [[ $crate && " ${too_old[*]-} " != *" $crate "* ]] || fail "the README's remedy does not end: $(cat "$scratch/errors")"
+    [[ $crate && " ${too_old[*]-} " != *" $crate "* ]] || fail "the manual's remedy does not end: $(cat "$scratch/errors")"
     too_old+=("$crate")
     ! cargo update "${too_old[@]}" 2>"$scratch/errors" || break
 done
@@ -129,5 +138,5 @@ grep -F 'cargo add distlock --features axum' "$scratch/errors"
 grep -F 'due to 1 previous error' "$scratch/errors"
 
 # The manual enables features without repeating the URL, so Cargo has to keep the source that the README gave it.
-commands=$(grep -h '^cargo add .*distlock' "$repository"/docs/*.md)
-bash -euxc "${commands//"<the repository's URL>"/file://$snapshot}"
+commands=$(grep -h '^cargo add .*distlock' "$repository"/docs/*.md | with_snapshot)
+bash -euxc "$commands"
