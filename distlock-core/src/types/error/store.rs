@@ -207,7 +207,7 @@ pub enum StoreErrorKind {
     ///
     /// Usually the TTL is too short for the network's latency, or the process or server was paused. Retry the
     /// call, and raise the TTL if the error persists. A future that is not polled for a TTL can also get this error,
-    /// as in `buffer_unordered` with a slow reader.
+    /// as in `buffer_unordered` with a slow consumer.
     TooLate,
     /// Too many Redlock nodes failed for the others to determine a result.
     ///
