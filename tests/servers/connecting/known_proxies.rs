@@ -148,17 +148,17 @@ const ENVOY_TIME: &str = "
 
 /// Replies as Envoy's Redis proxy does. Before AUTH, the server's own NOAUTH stands in for Envoy's.
 async fn envoy(server: &RedisServer, info: Info, outage: Outage) -> RewritingProxy {
+    let forwarded =
+        ["AUTH", "PING", "GET", "SET", "PTTL", "EXISTS", "ZCARD", "ZRANGE", "ZSCORE", "EVAL", "EVALSHA"];
     let script = |code: &str| ["EVAL", code, "0"].map(|word| word.as_bytes().to_vec()).into();
     RewritingProxy::to(server.port(), move |words| match (&*String::from_utf8_lossy(&words[0]), info) {
-        ("AUTH" | "PING" | "GET" | "SET" | "PTTL" | "EXISTS" | "EVAL" | "EVALSHA", _)
-        | ("ZCARD" | "ZRANGE" | "ZSCORE", _) => outage.forward(words),
+        (name, _) if forwarded.contains(&name) => outage.forward(words),
         ("TIME", _) => script(ENVOY_TIME),
         ("INFO", Info::Rewritten) => script(ENVOY_INFO),
         ("HELLO", Info::Rewritten) if words.get(1).is_some_and(|version| version == b"3") => {
             RewritingProxy::error("NOPROTO unsupported protocol version")
         }
-        ("INFO", Info::Forwarded) | ("HELLO" | "CONFIG", Info::Rewritten) => words,
-        ("SELECT", Info::Forwarded | Info::Rewritten) => words,
+        ("INFO" | "SELECT", Info::Forwarded) | ("HELLO" | "CONFIG" | "SELECT", Info::Rewritten) => words,
         (_, Info::Rejected) if words.len() == 1 => RewritingProxy::error("invalid request"),
         (name, Info::Rejected) => RewritingProxy::error(&format!("unsupported command '{name}'")),
         (name, _) => {
