@@ -6,6 +6,8 @@
 mod change_of_leader;
 mod cluster;
 mod connecting;
+#[path = "../support/dropped_guards.rs"]
+mod dropped_guards;
 #[path = "../support/long_timeouts.rs"]
 mod long_timeouts;
 mod payments;

@@ -73,7 +73,11 @@ impl Call<'_> {
         let lower = &Options { renew: true, max_hold: None, ..*self.options };
         let acquire = |at: usize, wait| async move {
             let options = if at + 1 == keys.len() { self.options } else { lower };
-            Call { key: &keys[at], options, reached_key: Moment::now(), ..*self }.acquire(wait).await
+            let mut call = Call { key: &keys[at], options, reached_key: Moment::now(), ..*self };
+            if call.may_overtake_release() {
+                return Box::pin(call.acquire_after_releases()).await;
+            }
+            call.acquire(wait).await
         };
         let wait = self.options.wait;
         while held.len() < keys.len() {

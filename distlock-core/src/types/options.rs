@@ -46,7 +46,7 @@ pub enum Release {
 /// How long a call may wait for a busy key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Wait {
-    /// Make a single attempt.
+    /// Do not wait for another holder.
     No,
     /// Wait up to this long, measured from the start of the call.
     UpTo(Duration),

@@ -297,8 +297,11 @@ fn a_call_for_all_keys_excuses_a_wait_only_while_its_later_key_is_held() {
 #[test]
 fn a_busy_without_a_reason_is_found() {
     let holder = Visit::served(100, 100, 500);
-    let found = [50, 300, 510, 600].map(|at| unexplained(1, &[&holder, &Visit::busy(at)]));
-    assert_eq!(found, [1, 0, 0, 1], "before the hold, during it, during the release, and after it");
+    let found = |process| {
+        [50, 300, 510, 600].map(|at| unexplained(1, &[&holder, &Visit { process, ..Visit::busy(at) }]))
+    };
+    assert_eq!(found(2), [1, 0, 0, 1], "before the hold, during it, during the release, and after it");
+    assert_eq!(found(1), [1, 0, 1, 1], "a manager's own release is no reason");
     assert_eq!(unexplained(1, &[&holder.clone().with(|call| call.at_least = 600), &Visit::busy(600)]), 0);
     assert_eq!(unexplained(1, &[&Visit::busy(300), &Visit::busy(300)]), 2, "they do not excuse each other");
     assert_eq!(unexplained(1, &[&Visit::cancelled(290, 295), &Visit::busy(300)]), 0);

@@ -25,6 +25,7 @@ mod managers;
 mod panics;
 mod releases;
 mod runtimes;
+mod slow_releases;
 mod subscribers;
 
 /// Longer than any of these tests takes: a key that is gone was released.

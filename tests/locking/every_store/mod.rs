@@ -32,6 +32,7 @@ macro_rules! on_every_store {
 
 mod blocking;
 mod cancellation;
+mod dropped_guards;
 mod events;
 pub(crate) mod fixture;
 mod kinds;

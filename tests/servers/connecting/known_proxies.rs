@@ -11,7 +11,7 @@ use test_support::{Proxy, RedisServer, RewritingProxy, Words, eventually, in_tim
 use tokio::time::sleep;
 
 use super::{SOON, lazy, wait_in_queue, works};
-use crate::long_timeouts;
+use crate::{dropped_guards::assert_no_call_is_skipped, long_timeouts};
 
 /// Checks that a lock is renewed in the background, and that a fenced waiter gets it after its release.
 async fn locks_work_through(url: &str, server: &RedisServer) {
@@ -253,6 +253,16 @@ async fn locks_work_behind_a_mock_of_envoy() {
         diagnosis_reports_polling(&proxy.url()).await;
     }))
     .await;
+}
+
+#[tokio::test]
+async fn a_dropped_guard_does_not_make_the_next_call_busy() {
+    let server = RedisServer::start();
+    let twemproxy = twemproxy(&server, Outage::default()).await;
+    let envoy = envoy(&server, Info::Rewritten, Outage::default()).await;
+    for (key, proxy) in [("twemproxy", &twemproxy), ("envoy", &envoy)] {
+        assert_no_call_is_skipped(long_timeouts::connect(&proxy.url()).await.unwrap().lock(key)).await;
+    }
 }
 
 #[tokio::test]

@@ -105,6 +105,17 @@ async fn a_checked_transaction_keeps_the_key_after_a_release() {
 }
 
 #[tokio::test]
+async fn a_checked_transaction_keeps_the_key_of_a_dropped_guard_from_its_own_manager() {
+    assert_key_is_kept(async |db, lock| {
+        let key = lock.key().to_owned();
+        drop(lock);
+        assert!(is_busy(&db.locks, &key).await);
+        None
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn a_checked_transaction_keeps_the_key_after_a_break() {
     assert_key_is_kept(async |db, lock| {
         let holder = db.locks.inspect(lock.key()).await.unwrap().unwrap();

@@ -157,8 +157,8 @@ impl KeeperState {
     pub(super) fn next_unfinished(&self) -> Option<Unfinished<'_>> {
         loop {
             let mut cleanup = self.cleanups.lock().pending.pop_front()?;
-            // If the background thread has released an overdue lease, release it again only when a local
-            // waiter depends on that release.
+            // If the background thread or a later call has released the lease, release it again only when a
+            // local waiter depends on that release.
             let is_released =
                 cleanup.lease.as_ref().is_some_and(|lease| lease.is_release_confirmed.load(Acquire))
                     && self.wait_queues.find(&cleanup.key).is_none();
@@ -310,7 +310,7 @@ impl KeeperState {
 
     /// Polls the release that the caller sent, if any. Returns true if the store confirmed it.
     fn poll_sent_release(&self, cleanup: &mut Cleanup, cx: &mut Context<'_>) -> Poll<bool> {
-        let Cleanup { key, owner, sent, keep_until, lease, .. } = cleanup;
+        let Cleanup { key, owner, sent, keep_until, lease, deferred, .. } = cleanup;
         let command = match sent {
             Some(Sent::Release(command)) if !command.is_poisoned() => command,
             _ => return Poll::Ready(false),
@@ -331,6 +331,7 @@ impl KeeperState {
         if let Ok(was_owner) = reply
             && let Some(lease) = lease.take()
         {
+            *deferred = None;
             self.wait_queues.notify_released(key);
             if !was_owner && !command.was_resent() && !lease.is_released() {
                 events::lost(key, &lease.span, LostReason::NotOwner, None);
@@ -357,7 +358,7 @@ impl KeeperState {
             cleanup = rejected;
         }
         self.give_up(&cleanup, &"the runtime was shut down");
-        self.release_on_background_thread(cleanup.to_abandoned());
+        self.release_on_background_thread(cleanup.to_abandoned(), cleanup.deferred.take());
     }
 
     /// Reports that the owner was not released, so its state stays in the store until the TTL expires.

@@ -11,7 +11,7 @@
 use std::{
     collections::VecDeque,
     panic::AssertUnwindSafe,
-    sync::{Arc, Weak, atomic::Ordering},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
@@ -21,12 +21,10 @@ use tokio::{sync::mpsc::Receiver, time::sleep};
 use super::{Keeper, KeeperState, Keepers};
 use crate::{
     engine::{
-        lease::{Abandoned, Lease},
+        lease::{Abandoned, Cleanup, DeferredEntry, Lease},
         state::ManagerState,
     },
     runtime::background_runtime,
-    store::retry::send_with_retries,
-    types::{clock::Moment, options::Release},
     util::sys,
 };
 
@@ -150,13 +148,18 @@ impl KeeperState {
         match watched {
             Watched::Lease(lease) => {
                 if let Some(lease) = lease.upgrade() {
-                    self.release_once(lease).await;
+                    // The lease's runtime still retries its own release, and reports failures.
+                    let _ = self.manager.take_over_release(&lease).await;
                 }
             }
             Watched::Owner(owner) => {
                 // A simulation has no second thread, so the owner's own keeper would get a duplicate.
                 if let Some(owner) = owner.upgrade().filter(|_| !sys::is_simulated()) {
-                    release_in_this_runtime(&self.manager, &self.keepers, Abandoned::clone(&owner));
+                    release_in_this_runtime(
+                        &self.manager,
+                        &self.keepers,
+                        Abandoned::clone(&owner).into_cleanup(),
+                    );
                 }
             }
         }
@@ -164,38 +167,29 @@ impl KeeperState {
 
     /// Releases an owner on the background thread, because this keeper's runtime has ended. Does nothing if
     /// the store only works on the callers' runtime.
-    pub(super) fn release_on_background_thread(&self, owner: Abandoned) {
+    pub(super) fn release_on_background_thread(&self, owner: Abandoned, deferred: Option<DeferredEntry>) {
         if self.wake_watcher.is_some()
             && !sys::is_simulated()
             && let Ok(runtime) = background_runtime()
         {
             let (manager, keepers) = (Arc::clone(&self.manager), Weak::clone(&self.keepers));
-            runtime.spawn(async move { release_in_this_runtime(&manager, &keepers, owner) });
+            let cleanup = Cleanup { deferred, ..owner.into_cleanup() };
+            runtime.spawn(async move { release_in_this_runtime(&manager, &keepers, cleanup) });
         }
-    }
-
-    /// Sends the release of an overdue lease. Errors are ignored, because the lease's runtime still retries
-    /// its own release and reports failures.
-    async fn release_once(&self, lease: Arc<Lease>) {
-        // Set this before sending, because the runtime's own release may then find the key gone.
-        lease.released.store(true, Ordering::Release);
-        let keep_until = lease.keep_until(Moment::now());
-        let release =
-            || self.manager.send_release(&lease.key, &lease.owner, keep_until, None, Release::Confirmed);
-        lease.is_release_confirmed.store(send_with_retries(release).await.is_ok(), Ordering::Release);
     }
 }
 
-/// Gives the owner to the current runtime's keeper, which retries the release until it is confirmed.
-fn release_in_this_runtime(manager: &Arc<ManagerState>, keepers: &Weak<Keepers>, owner: Abandoned) {
+/// Gives a cleanup to the current runtime's keeper, which retries the release until it is confirmed.
+fn release_in_this_runtime(manager: &Arc<ManagerState>, keepers: &Weak<Keepers>, cleanup: Cleanup) {
     if let Ok(keeper) = Keeper::for_current_runtime(manager, &keepers.upgrade().unwrap_or_default()) {
-        keeper.accept(owner.into_cleanup());
+        keeper.accept(cleanup);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::{super::tests::lease, *};
+    use crate::types::clock::Moment;
 
     #[tokio::test]
     async fn a_backlog_is_only_overdue_while_its_oldest_release_is_unconfirmed() {

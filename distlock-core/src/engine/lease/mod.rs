@@ -12,6 +12,7 @@
 //! - [`health`] measures the lease's margin, and reports the end of the hold.
 //! - [`owner`] tracks the store's state for an owner token before and after its lease, and decides when to
 //!   release it.
+//! - [`deferred`] indexes the unconfirmed releases of dropped guards by key.
 //! - [`ticket`] has the state of a lease that transactions can verify, and [`commits`] what its work depends on.
 
 use std::{
@@ -39,6 +40,7 @@ use crate::{
 };
 
 mod commits;
+mod deferred;
 mod health;
 mod key_set;
 mod owner;
@@ -48,6 +50,7 @@ mod ticket;
 
 #[cfg(any(feature = "postgres", feature = "replay"))]
 pub(crate) use commits::Commits;
+pub(crate) use deferred::{AwaitedRelease, DeferredEntry, DeferredReleases};
 pub use health::LeaseHealth;
 use key_set::KeySet;
 pub(crate) use owner::{Abandoned, Action, Cleanup, Event, Owner, OwnerState, PendingAcquire, Sent, Stage};
@@ -79,10 +82,10 @@ pub(crate) struct Lease {
     pub(crate) owner_state: OwnerState,
     /// Set if the lease is one of several that a call has acquired.
     key_set: OnceLock<KeySet>,
-    /// Set when something other than the guard releases the lease, such as a shutdown or the background
-    /// thread. The guard's own release may then find the key gone.
+    /// Set when something other than the guard releases the lease, such as a shutdown, the background
+    /// thread or a later call. The guard's own release may then find the key gone.
     pub(crate) released: AtomicBool,
-    /// Set when the store has confirmed a release from the background thread.
+    /// Set when the store has confirmed a release from the background thread or from a later call.
     pub(crate) is_release_confirmed: AtomicBool,
     /// Set before a command is sent that stores the completion record and may also release the key.
     is_completing: AtomicBool,

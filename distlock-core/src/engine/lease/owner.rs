@@ -13,7 +13,7 @@ use std::{
 
 use tokio::time::Instant;
 
-use super::Lease;
+use super::{DeferredEntry, Lease};
 use crate::{
     store::{Acquired, StoreFuture, retry::Resending},
     types::{clock::Moment, key::Key, token::OwnerToken},
@@ -183,6 +183,8 @@ pub(crate) struct Cleanup {
     pub(crate) keep_until: Option<Instant>,
     /// The owner's lease, kept until the release is confirmed.
     pub(crate) lease: Option<Arc<Lease>>,
+    /// Lets later calls find a guard's release, until it is confirmed.
+    pub(crate) deferred: Option<DeferredEntry>,
     /// Stands in for the lease of an owner that had none, until its release is confirmed. The background
     /// thread watches it.
     pub(crate) abandoned: Option<Arc<Abandoned>>,
@@ -220,6 +222,7 @@ impl Cleanup {
     /// keep repeating its release, because this cleanup's runtime may stall again.
     pub(crate) fn on_cleared(&mut self) {
         self.lease = None;
+        self.deferred = None;
         if let Some(abandoned) = self.abandoned.take()
             && !self.owner_state.in_doubt
         {
@@ -248,6 +251,7 @@ impl Abandoned {
             sent: None,
             keep_until,
             lease: None,
+            deferred: None,
             abandoned: None,
             is_settled: Some(is_settled),
         }
@@ -294,6 +298,7 @@ impl Owner {
             sent,
             keep_until: None,
             lease: None,
+            deferred: None,
             abandoned: None,
             is_settled: None,
         }

@@ -61,6 +61,7 @@ impl Lease {
             sent: None,
             keep_until: self.keep_until(now),
             lease: Some(Arc::clone(self)),
+            deferred: None,
             abandoned: None,
             is_settled: None,
         }

@@ -16,7 +16,10 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use crate::{
-    engine::{lease::Lease, wait_queue::WaitQueue},
+    engine::{
+        lease::{DeferredReleases, Lease},
+        wait_queue::WaitQueue,
+    },
     store::{
         Capabilities, Store, StoreFuture,
         grant::{Database, Grant},
@@ -65,6 +68,7 @@ pub(crate) struct ManagerState {
     pub(crate) guards: Count,
     /// Counts the callers' acquires and releases in progress. A shutdown waits for them.
     pub(crate) calls: Count,
+    pub(crate) deferred_releases: Arc<DeferredReleases>,
     /// The leases of a test manager. Empty for any other manager.
     #[cfg(feature = "testing")]
     pub(crate) test_leases: test_leases::TestLeases,
@@ -94,6 +98,7 @@ impl ManagerState {
             shut_down_at: OnceLock::new(),
             guards: Count::default(),
             calls: Count::default(),
+            deferred_releases: Arc::default(),
             #[cfg(feature = "testing")]
             test_leases: test_leases::TestLeases::default(),
         }
@@ -162,6 +167,18 @@ impl ManagerState {
             None if release == Release::Background => self.store.release_in_order(key, owner),
             None => self.store.release(key, owner),
         }
+    }
+
+    /// Sends a lease's release in place of its keeper, which may send it too.
+    pub(crate) async fn take_over_release(&self, lease: &Arc<Lease>) -> Result<(), StoreError> {
+        // Set this before sending, because the keeper's own release may then find the key gone.
+        lease.released.store(true, Ordering::Release);
+        let keep_until = lease.keep_until(Moment::now());
+        let release = || self.send_release(&lease.key, &lease.owner, keep_until, None, Release::Confirmed);
+        send_with_retries(release).await?;
+        lease.is_release_confirmed.store(true, Ordering::Release);
+        self.deferred_releases.remove(lease);
+        Ok(())
     }
 
     /// Renews a lease once, for its full TTL. Returns false if its owner no longer holds the key.

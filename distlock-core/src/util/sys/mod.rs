@@ -33,9 +33,9 @@ pub(crate) type ThreadSlot<T> = std::cell::Cell<Option<T>>;
 /// Each lock does four lookups in such maps. With std's hasher, those took 2% of its instructions.
 pub(crate) type HashMap<K, V> = std::collections::HashMap<K, V, Seed>;
 #[cfg(not(feature = "simulation"))]
-type Seed = foldhash::fast::RandomState;
+pub(crate) type Seed = foldhash::fast::RandomState;
 #[cfg(feature = "simulation")]
-type Seed = foldhash::fast::FixedState;
+pub(crate) type Seed = foldhash::fast::FixedState;
 
 /// Spawns a task on `runtime`.
 pub(crate) fn spawn<F>(runtime: &Handle, future: F) -> JoinHandle<F::Output>

@@ -20,7 +20,7 @@ const GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// Starts the call and cancels it at the planned events, and checks its result.
 pub(super) async fn play(call: Call, manager: LockManager) {
     wait_for_event(call.starts_at_event).await;
-    history::with(|history| history.set_stage(&call, Stage::Acquiring));
+    history::with(|history| history.on_started(&call));
     let cancellation = async {
         match call.cancelled_at_event {
             Some(event) => wait_for_event(event).await,
@@ -67,7 +67,7 @@ async fn wait_for_event(event: u64) {
 
 fn is_expected(error: &LockError, call: &Call, history: &History) -> bool {
     match error {
-        LockError::Busy { .. } => call.wait.is_some(),
+        LockError::Busy { .. } => history.may_be_busy(call),
         LockError::AlreadyDone { .. } => history.may_have_record,
         LockError::Store { source, .. } if source.kind() == StoreErrorKind::ShutDown => {
             history.may_reject(call)

@@ -35,6 +35,14 @@ pub(super) enum Phase {
     ShuttingDown,
 }
 
+/// When a call ran, measured in [`History::progress`].
+struct Started {
+    call: Call,
+    at: u64,
+    has_held: bool,
+    returned_at: Option<u64>,
+}
+
 #[derive(Default)]
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(super) struct History {
@@ -54,6 +62,8 @@ pub(super) struct History {
     pub(super) must_have_record: bool,
     /// The calls that have not returned, by ID.
     open: BTreeMap<usize, (Call, Stage)>,
+    /// The calls that have started, by ID.
+    started: BTreeMap<usize, Started>,
     latest_tokens: BTreeMap<&'static str, u64>,
     has_ticked: bool,
     /// Whether a writer has stopped waiting for the readers' key without getting it.
@@ -115,7 +125,30 @@ impl History {
         }
     }
 
+    pub(super) fn on_started(&mut self, call: &Call) {
+        self.set_stage(call, Stage::Acquiring);
+        self.started
+            .insert(call.id, Started { call: *call, at: self.progress, has_held: false, returned_at: None });
+    }
+
+    /// Whether a call may get `Busy`. Without `wait`, a guard that its manager had dropped before the call is no reason.
+    pub(super) fn may_be_busy(&self, call: &Call) -> bool {
+        if call.wait != Some(Duration::ZERO) {
+            return call.wait.is_some();
+        }
+        let is_out_of_the_way = |other: &Started| {
+            other.has_held
+                && other.returned_at.is_some_and(|at| at < self.started[&call.id].at)
+                && other.call.is_in_first_process() == call.is_in_first_process()
+        };
+        let shares_a_key =
+            |other: &Call| other.id != call.id && other.keys.iter().any(|key| call.keys.contains(key));
+        self.started.values().any(|other| shares_a_key(&other.call) && !is_out_of_the_way(other))
+    }
+
     pub(super) fn on_returned(&mut self, call: &Call) {
+        let now = self.progress;
+        self.started.entry(call.id).and_modify(|started| started.returned_at = Some(now));
         let was_waiting = matches!(self.open.remove(&call.id), Some((_, Stage::Acquiring)));
         let may_have_queued = call.wait != Some(Duration::ZERO) && call.keys.contains(&MAIN_KEY);
         self.has_writer_given_up |= was_waiting && may_have_queued && !call.is_shared;
@@ -125,6 +158,7 @@ impl History {
     /// Checks mutual exclusion, at the start of a locked function.
     pub(super) fn on_granted(&mut self, call: &Call) {
         self.count("grants");
+        self.started.entry(call.id).and_modify(|started| started.has_held = true);
         if !self.has_room_for(call) {
             log::violated(format!("two holders: call {} runs while its key is held", call.id));
         }

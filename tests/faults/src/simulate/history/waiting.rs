@@ -4,7 +4,7 @@
 //! no reason. Each reason lasts for a [`Span`]. A waiter's reasons must cover its whole wait, apart from gaps of a
 //! few round trips. A `Busy` needs a reason at one moment of the call.
 
-use super::{CallId, CallRecord, History};
+use super::{CallId, CallRecord, History, Stamp};
 use crate::simulate::plan::{Asks, KEYS, Wait};
 
 /// How many round trips a waiter may need to start once it has no reason to wait. Connecting takes four, a release
@@ -140,6 +140,15 @@ impl CallRecord {
     /// Whether the call was refused at once, and so never had the key or a place in its queue.
     fn was_turned_away(&self) -> bool {
         !self.may_wait() && self.is_busy
+    }
+
+    /// Whether this call's guard was gone before `later` started on the same manager. Its release may still be in
+    /// flight, but must not make a call without `wait` busy.
+    fn is_out_of_the_way_of(&self, later: &Self) -> bool {
+        let order = |stamp: Stamp| (stamp.at, stamp.number);
+        let has_returned = self.returned.is_some_and(|returned| order(returned) < order(later.started));
+        let has_held = self.granted.is_some() && self.plan.at_least == 0;
+        has_held && has_returned && self.process == later.process && !later.may_wait()
     }
 }
 
@@ -281,7 +290,7 @@ impl History {
 
     /// Returns the period in which `other` may have the key or a permit, or has been promised it ahead of `call`.
     fn claim_of(&self, other: &CallRecord, call: &CallRecord) -> Option<Span> {
-        if other.was_turned_away() {
+        if other.was_turned_away() || other.is_out_of_the_way_of(call) {
             return None;
         }
         let wait = self.wait_of(other);

@@ -1,0 +1,265 @@
+//! What a call without `wait` does while the release of a dropped guard is slow, fails or hangs.
+
+use std::{
+    future::pending,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use distlock::{LockError, LockManager, StoreError, StoreErrorKind};
+use futures_util::future::{join_all, try_join_all};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::TTL;
+use crate::altered_store::{AlteredStore, Operation};
+
+/// How long a call waits for the release, according to docs/guarantees.md.
+const BOUND: Duration = Duration::from_secs(2);
+
+const fn ms(millis: u64) -> Duration {
+    Duration::from_millis(millis)
+}
+
+/// What happens to an operation on its way to the store.
+enum Fate {
+    Passes,
+    Takes(Duration),
+    Fails,
+    Hangs,
+}
+
+/// A manager on the paused clock, and the operations that it has sent.
+struct Observed {
+    locks: LockManager,
+    sent: Arc<Mutex<Vec<Operation>>>,
+}
+
+impl Observed {
+    /// `fate` gets each operation, the name of its key, and the time since this call.
+    fn new(fate: impl Fn(Operation, &str, Duration) -> Fate + Send + Sync + 'static) -> Self {
+        let (sent, start) = (Arc::new(Mutex::new(Vec::new())), Instant::now());
+        let log = Arc::clone(&sent);
+        let store = AlteredStore::new(move |operation, key| {
+            log.lock().unwrap().push(operation);
+            let fate = fate(operation, key.name(), start.elapsed());
+            async move {
+                match fate {
+                    Fate::Passes => {}
+                    Fate::Takes(time) => sleep(time).await,
+                    Fate::Fails => return Err(StoreError::new(StoreErrorKind::Unavailable, "an outage")),
+                    Fate::Hangs => pending().await,
+                }
+                Ok(())
+            }
+        });
+        Self { locks: LockManager::builder().store(store).ttl(TTL).build().unwrap(), sent }
+    }
+
+    /// Only alters the releases.
+    fn with_releases(fate: impl Fn(&str, Duration) -> Fate + Send + Sync + 'static) -> Self {
+        Self::new(
+            move |operation, key, at| {
+                if operation == Operation::Release { fate(key, at) } else { Fate::Passes }
+            },
+        )
+    }
+
+    async fn drop_guard(&self, key: &str) {
+        drop(self.locks.lock(key).acquire().await.unwrap());
+    }
+
+    /// Returns how many acquires and releases were sent since the last call of this method.
+    fn take_counts(&self) -> (usize, usize) {
+        let sent = std::mem::take(&mut *self.sent.lock().unwrap());
+        let count = |wanted| sent.iter().filter(|operation| **operation == wanted).count();
+        (count(Operation::Acquire), count(Operation::Release))
+    }
+}
+
+/// Returns how long a call has waited before it failed with `Busy`.
+#[track_caller]
+fn busy_after<T: std::fmt::Debug>(result: Result<T, LockError>) -> Duration {
+    match result {
+        Err(LockError::Busy { waited, .. }) => waited,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_prompt_release_is_sent_once_and_costs_one_more_attempt() {
+    let store = Observed::with_releases(|_, _| Fate::Takes(ms(20)));
+    store.drop_guard("k").await;
+    store.take_counts();
+    let start = Instant::now();
+    let _guard = store.locks.lock("k").acquire().await.unwrap();
+    assert_eq!((start.elapsed(), store.take_counts()), (ms(20), (2, 1)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_an_unconfirmed_release_of_its_key_a_call_makes_one_attempt() {
+    let store = Observed::with_releases(|key, _| if key == "other" { Fate::Hangs } else { Fate::Passes });
+    store.drop_guard("other").await;
+    store.drop_guard("k").await;
+    sleep(ms(1)).await;
+    let _holder = store.locks.lock("k").acquire().await.unwrap();
+    store.take_counts();
+    assert_eq!(busy_after(store.locks.lock("k").acquire().await), Duration::ZERO);
+    assert_eq!(store.take_counts(), (1, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_release_that_is_confirmed_before_the_busy_reply_arrives_is_noticed() {
+    let store =
+        AlteredStore::answers_late(|operation| if operation == Operation::Acquire { ms(50) } else { ms(0) });
+    let locks = LockManager::builder().store(store).build().unwrap();
+    drop(locks.lock("k").acquire().await.unwrap());
+    drop(locks.lock("k").acquire().await.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_lease_of_the_second_attempt_starts_anew() {
+    let store = Observed::with_releases(|_, _| Fate::Takes(ms(1900)));
+    store.drop_guard("k").await;
+    let guard = store.locks.lock("k").ttl(ms(1000)).acquire().await.unwrap();
+    assert!(guard.remaining() > ms(980), "{guard:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hung_release_makes_a_call_busy_after_the_bound() {
+    let store = Observed::with_releases(|_, _| Fate::Hangs);
+    store.drop_guard("k").await;
+    assert_eq!(busy_after(store.locks.lock("k").acquire().await), BOUND);
+}
+
+#[tokio::test(start_paused = true)]
+async fn all_keys_of_a_call_share_the_bound() {
+    // Each group of keys alone would fit.
+    let store = Observed::with_releases(|key, at| match key {
+        "a:00" => Fate::Takes(ms(1500).saturating_sub(at)),
+        "b" => Fate::Takes(ms(3000).saturating_sub(at)),
+        _ => Fate::Passes,
+    });
+    let keys = (0..100).map(|number| format!("a:{number:02}")).chain(["b".to_owned()]);
+    let request = store.locks.lock_all(keys);
+    drop(request.clone().acquire().await.unwrap());
+    assert_eq!(busy_after(request.acquire().await), BOUND);
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_with_a_wait_keep_their_deadline() {
+    let store = Observed::with_releases(|_, _| Fate::Hangs);
+    store.drop_guard("k").await;
+    let locks = &store.locks;
+    for request in [locks.lock("k"), locks.lock_all(["k", "l"])] {
+        assert_eq!(busy_after(request.wait(ms(50)).acquire().await), ms(50));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_during_an_outage_fails_without_waiting_for_the_release() {
+    let store = Observed::new(|_, _, at| if at < ms(10) { Fate::Passes } else { Fate::Fails });
+    let guard = store.locks.lock("k").acquire().await.unwrap();
+    sleep(ms(10)).await;
+    drop(guard);
+    let start = Instant::now();
+    let failed = store.locks.lock("k").acquire().await;
+    assert!(matches!(failed, Err(LockError::Store { .. })), "{failed:?}");
+    assert_eq!(start.elapsed(), Duration::ZERO);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_does_not_wait_for_the_keepers_backoff() {
+    // The keeper retries at 2.27 s and 3.27 s.
+    let store = Observed::with_releases(|_, at| if at < ms(2550) { Fate::Fails } else { Fate::Passes });
+    store.drop_guard("k").await;
+    sleep(ms(2300)).await;
+    let start = Instant::now();
+    let _guard = store.locks.lock("k").acquire().await.unwrap();
+    assert_eq!(start.elapsed(), ms(300));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_does_not_wait_for_a_backlog_of_other_keys() {
+    let store = Observed::with_releases(|_, _| Fate::Takes(ms(50)));
+    let acquires = (0..10_000).map(|number| store.locks.lock(format!("order:{number}")).acquire());
+    drop(try_join_all(acquires).await.unwrap());
+    let start = Instant::now();
+    let _guard = store.locks.lock("order:9999").acquire().await.unwrap();
+    assert_eq!(start.elapsed(), ms(150));
+
+    sleep(TTL / 20).await;
+    assert_eq!(store.take_counts().1, 10_000, "the keeper has sent the call's release again");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_crowd_of_calls_repeats_a_release_once_and_has_one_winner() {
+    let store = Observed::with_releases(|_, at| if at.is_zero() { Fate::Hangs } else { Fate::Takes(ms(50)) });
+    store.drop_guard("k").await;
+    let guards = join_all((0..500).map(|_| store.locks.lock("k").acquire_or_none())).await;
+    assert_eq!(guards.iter().filter(|guard| guard.as_ref().unwrap().is_some()).count(), 1);
+    assert_eq!(store.take_counts().1, 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_that_is_cancelled_while_it_sends_the_release_does_not_block_the_next() {
+    let store = Observed::with_releases(|_, at| if at < ms(500) { Fate::Hangs } else { Fate::Passes });
+    store.drop_guard("k").await;
+    timeout(ms(500), store.locks.lock("k").acquire()).await.unwrap_err();
+    let start = Instant::now();
+    let _guard = store.locks.lock("k").acquire().await.unwrap();
+    assert_eq!(start.elapsed(), ms(100));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_second_attempt_does_not_overtake_a_local_waiter() {
+    let store = Observed::with_releases(|_, _| Fate::Takes(ms(50)));
+    store.drop_guard("k").await;
+    let waiter = async {
+        sleep(ms(49)).await;
+        store.locks.lock("k").wait(BOUND).acquire().await
+    };
+    let (call, waiter) = tokio::join!(store.locks.lock("k").acquire(), waiter);
+    assert_eq!(busy_after(call), ms(50));
+    drop(waiter.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_that_a_dropped_guard_has_handed_over_locally_is_not_released() {
+    let locks = LockManager::in_memory();
+    let request = locks.lock("k").fair(false).wait(BOUND);
+    let guard = request.clone().acquire().await.unwrap();
+    let waiter = tokio::spawn(request.acquire());
+    sleep(ms(10)).await;
+    let before = locks.inspect("k").await.unwrap().unwrap().id();
+    drop(guard);
+    let next = waiter.await.unwrap().unwrap();
+    assert_eq!(locks.inspect("k").await.unwrap().unwrap().id(), before, "the lease was not handed over");
+    assert_eq!(busy_after(locks.lock("k").acquire().await), Duration::ZERO);
+    next.release().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cancelled_or_failed_release_counts_as_a_dropped_guard() {
+    let store = Observed::with_releases(|key, at| match key {
+        "failed" if at < ms(100) => Fate::Fails,
+        _ => Fate::Takes(ms(50)),
+    });
+    let acquire = |key| store.locks.lock(key).acquire();
+    acquire("failed").await.unwrap().release().await.unwrap_err();
+    let _failed = acquire("failed").await.unwrap();
+    timeout(ms(1), acquire("cancelled").await.unwrap().release()).await.unwrap_err();
+    let _cancelled = acquire("cancelled").await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_ends_the_wait_for_a_release() {
+    let store = Observed::with_releases(|_, _| Fate::Fails);
+    store.drop_guard("k").await;
+    let (call, locks) = (tokio::spawn(store.locks.lock("k").acquire()), store.locks.clone());
+    sleep(ms(250)).await;
+    let start = Instant::now();
+    tokio::spawn(async move { locks.drain(BOUND).await });
+    let error = call.await.unwrap().unwrap_err();
+    assert!(matches!(&error, LockError::Store { source, .. } if source.kind() == StoreErrorKind::ShutDown));
+    assert!(start.elapsed() <= ms(100), "{:?}", start.elapsed());
+}
