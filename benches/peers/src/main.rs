@@ -13,6 +13,7 @@ mod bare_queue;
 mod client;
 mod contended;
 mod delay;
+mod dropped;
 mod free_key;
 mod instructions;
 mod key_sets;
@@ -26,8 +27,7 @@ mod turns;
 
 type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
-const USAGE: &str =
-    "usage: peers all [ROUNDS] | only ROWS ROUNDS | against PROGRAM ROUNDS | quorum | server-cost";
+const USAGE: &str = "usage: peers all [ROUNDS] | only ROWS ROUNDS | against PROGRAM ROUNDS | quorum | server-cost | dropped CASE NUMBER";
 
 fn main() -> Outcome<()> {
     let args: Vec<String> = std::env::args().skip(1).collect();
@@ -39,6 +39,7 @@ fn main() -> Outcome<()> {
         ["against", program, rounds] => against::run(program.as_ref(), rounds.parse()?),
         ["quorum"] => quorum::run(),
         ["server-cost"] => server_cost::run(),
+        ["dropped", case, number] => dropped::run(case, number.parse()?),
         // The worker processes of the modes above. `against` also passes `free` and `cycles` to earlier builds.
         ["free", tasks, name, url] => free_key::work(tasks.parse()?, name, url),
         ["cycles", name, cycles] => instructions::work(name, cycles.parse()?),

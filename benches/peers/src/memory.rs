@@ -75,7 +75,7 @@ fn resident() -> Outcome<usize> {
 }
 
 /// Acquires `number` keys, 500 at a time.
-async fn acquire(locks: &LockManager, number: usize, ttl: Duration) -> Outcome<Vec<LockGuard>> {
+pub async fn acquire(locks: &LockManager, number: usize, ttl: Duration) -> Outcome<Vec<LockGuard>> {
     let mut guards = Vec::with_capacity(number);
     for first in (0..number).step_by(500) {
         let mut some = JoinSet::new();
