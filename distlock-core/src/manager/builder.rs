@@ -155,7 +155,8 @@ impl LockManager {
 
     /// Creates a manager with a new in-memory store.
     ///
-    /// Use this for tests, examples and single-process programs. Its locks do not exclude other processes.
+    /// Use this for tests, examples and single-process programs. Its locks only exclude the calls of this manager and
+    /// its clones.
     ///
     /// # Examples
     /// ```
