@@ -7,16 +7,16 @@
 //!
 //! Waiting before the first attempt would be simpler, but would delay every error during an outage.
 
-use std::{panic::AssertUnwindSafe, time::Duration};
+use std::{future::pending, panic::AssertUnwindSafe, time::Duration};
 
 use futures_util::FutureExt;
-use tokio::time::{sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::Call;
 use crate::{
     engine::lease::AwaitedRelease,
     guard::LockGuard,
-    types::{clock::Moment, error::LockError, options::Wait},
+    types::{clock::Moment, error::LockError, key::Key, options::Wait},
 };
 
 /// How long after its start a call stops waiting for releases. All keys of a call share this limit.
@@ -27,9 +27,9 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 const TAKEOVER_DELAY: Duration = Duration::from_millis(100);
 
 impl Call<'_> {
-    /// Whether this call has no `wait`, and an attempt could overtake a release of its own manager.
-    pub(crate) fn may_overtake_release(&self) -> bool {
-        self.options.wait == Wait::No && self.keeper.manager.deferred_releases.contains(self.key)
+    /// Whether this call has no `wait`, and an attempt for `key` could overtake a release of its own manager.
+    pub(crate) fn may_overtake_release(&self, key: &Key) -> bool {
+        self.options.wait == Wait::No && self.keeper.manager.deferred_releases.contains(key)
     }
 
     /// Acquires the key without `wait`. If the key is busy, waits for its deferred releases and retries once.
@@ -41,8 +41,7 @@ impl Call<'_> {
             Err(LockError::Busy { .. }) => {}
             result => return result,
         }
-        // Retry even after a timeout, because a semaphore only needs one of the releases.
-        let _ = timeout_at(self.began + RELEASE_TIMEOUT, self.wait_for_releases()).await;
+        self.wait_for_releases(self.key).await;
         // The lease is timed from here.
         self.reached_key = Moment::now();
         self.acquire_without_wait().await
@@ -56,18 +55,31 @@ impl Call<'_> {
         }
     }
 
-    /// Waits for the releases of the leases that are older than this call. Steady traffic could add later ones forever.
-    async fn wait_for_releases(&self) {
-        let releases = &self.keeper.manager.deferred_releases;
-        while let Some(release) = releases.find(self.key, self.began) {
-            tokio::select! {
-                biased;
-                () = release.ended.cancelled() => {}
-                () = self.take_over(&release) => {}
+    /// Waits until the key's deferred releases have ended, the time limit has passed, or the manager rejects the call.
+    /// A retry is worthwhile even after the time limit, because a semaphore only needs one of the releases.
+    pub(super) async fn wait_for_releases(&self, key: &Key) {
+        // Steady traffic could add the releases of later leases forever.
+        let granted_by = Instant::now();
+        let all_ended = async {
+            while let Some(release) = self.keeper.manager.deferred_releases.find(key, granted_by) {
+                tokio::select! {
+                    biased;
+                    () = release.ended.cancelled() => {}
+                    () = self.take_over(&release) => {}
+                }
             }
-            if self.admit().is_err() {
-                return;
+        };
+        let rejected = async {
+            self.keeper.draining.cancelled().await;
+            if self.admit().is_ok() {
+                pending::<()>().await;
             }
+        };
+        tokio::select! {
+            biased;
+            () = rejected => {}
+            () = sleep_until(self.began + RELEASE_TIMEOUT) => {}
+            () = all_ended => {}
         }
     }
 
@@ -75,13 +87,10 @@ impl Call<'_> {
     async fn take_over(&self, release: &AwaitedRelease) {
         sleep_until(self.began + TAKEOVER_DELAY).await;
         let _sender = release.sender.lock().await;
-        // A request after a shutdown would open a connection that nothing closes.
-        if self.admit().is_err() {
-            return;
-        }
         let sent = AssertUnwindSafe(self.keeper.manager.take_over_release(&release.lease)).catch_unwind();
-        if let Ok(Ok(())) = sent.await {
-            self.keeper.wait_queues.notify_released(self.key);
+        // A request after a shutdown would open a connection that nothing closes.
+        if self.admit().is_ok() && matches!(sent.await, Ok(Ok(()))) {
+            self.keeper.wait_queues.notify_released(&release.lease.key);
         } else {
             sleep(TAKEOVER_DELAY).await;
         }

@@ -146,6 +146,31 @@ async fn all_keys_of_a_call_share_the_bound() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn max_hold_of_several_keys_starts_after_the_wait_for_a_release() {
+    let store =
+        Observed::with_releases(|key, _| if key == "a" { Fate::Takes(ms(1500)) } else { Fate::Passes });
+    store.drop_guard("a").await;
+    let guard = store.locks.lock_all(["a", "b"]).max_hold(ms(1000)).acquire().await.unwrap();
+    assert_eq!(guard.remaining(), ms(1000));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_does_not_wait_for_a_release_if_another_of_its_keys_has_failed() {
+    let store = Observed::new(|operation, key, _| match (operation, key) {
+        (Operation::Release, "dropped") => Fate::Hangs,
+        (Operation::Acquire, "failing") => Fate::Fails,
+        _ => Fate::Passes,
+    });
+    store.drop_guard("dropped").await;
+    let _holder = store.locks.lock("held").acquire().await.unwrap();
+    let start = Instant::now();
+    for other in ["failing", "held"] {
+        let error = store.locks.lock_all(["dropped", other]).acquire().await.unwrap_err();
+        assert_eq!((error.key(), start.elapsed()), (other, Duration::ZERO));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn calls_with_a_wait_keep_their_deadline() {
     let store = Observed::with_releases(|_, _| Fate::Hangs);
     store.drop_guard("k").await;
@@ -253,7 +278,7 @@ async fn a_cancelled_or_failed_release_counts_as_a_dropped_guard() {
 
 #[tokio::test(start_paused = true)]
 async fn a_drain_ends_the_wait_for_a_release() {
-    let store = Observed::with_releases(|_, _| Fate::Fails);
+    let store = Observed::with_releases(|_, _| Fate::Hangs);
     store.drop_guard("k").await;
     let (call, locks) = (tokio::spawn(store.locks.lock("k").acquire()), store.locks.clone());
     sleep(ms(250)).await;
@@ -261,5 +286,5 @@ async fn a_drain_ends_the_wait_for_a_release() {
     tokio::spawn(async move { locks.drain(BOUND).await });
     let error = call.await.unwrap().unwrap_err();
     assert!(matches!(&error, LockError::Store { source, .. } if source.kind() == StoreErrorKind::ShutDown));
-    assert!(start.elapsed() <= ms(100), "{:?}", start.elapsed());
+    assert_eq!(start.elapsed(), Duration::ZERO);
 }

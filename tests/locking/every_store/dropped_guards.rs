@@ -132,8 +132,7 @@ async fn a_guard_of_an_idle_runtime_is_free_for_another_runtime(store: Fixture) 
     calls.await.unwrap();
 }
 
-// The in-memory store's release ends with the manager's last runtime, as docs/guarantees.md says.
-on_every_store!(a_guard_of_an_ended_runtime_is_free_for_the_next_runtime, except memory);
+on_every_store!(a_guard_of_an_ended_runtime_is_free_for_the_next_runtime);
 async fn a_guard_of_an_ended_runtime_is_free_for_the_next_runtime(store: Fixture) {
     let locks = store.builder("one").build().unwrap();
     let calls = spawn_blocking(move || {

@@ -16,7 +16,10 @@ use std::{
 };
 
 use futures_util::{FutureExt, future::join_all};
-use tokio::{sync::mpsc::Receiver, time::sleep};
+use tokio::{
+    sync::mpsc::Receiver,
+    time::{Instant, sleep},
+};
 
 use super::{Keeper, KeeperState, Keepers};
 use crate::{
@@ -165,11 +168,14 @@ impl KeeperState {
         }
     }
 
-    /// Releases an owner on the background thread, because this keeper's runtime has ended. Does nothing if
-    /// the store only works on the callers' runtime.
+    /// Releases an owner on the background thread, because this keeper's runtime has ended. If the store only
+    /// works on the callers' runtime, only a later call for the key can release a dropped guard.
     pub(super) fn release_on_background_thread(&self, owner: Abandoned, deferred: Option<DeferredEntry>) {
-        if self.wake_watcher.is_some()
-            && !sys::is_simulated()
+        if self.wake_watcher.is_none() {
+            if let Some(deferred) = deferred {
+                deferred.leave_to_later_calls(Instant::now());
+            }
+        } else if !sys::is_simulated()
             && let Ok(runtime) = background_runtime()
         {
             let (manager, keepers) = (Arc::clone(&self.manager), Weak::clone(&self.keepers));
@@ -189,7 +195,22 @@ fn release_in_this_runtime(manager: &Arc<ManagerState>, keepers: &Weak<Keepers>,
 #[cfg(test)]
 mod tests {
     use super::{super::tests::lease, *};
-    use crate::types::clock::Moment;
+    use crate::{engine::lease::DeferredReleases, types::clock::Moment};
+
+    #[test]
+    fn an_orphaned_release_is_kept_until_its_lease_has_expired_and_another_follows() {
+        let (index, now) = (Arc::new(DeferredReleases::default()), Moment::now());
+        let orphan_at = |seconds| {
+            let lease = lease(now);
+            index.insert(&lease).leave_to_later_calls(now.at + Duration::from_secs(seconds));
+            Arc::downgrade(&lease)
+        };
+        let first = orphan_at(0);
+        orphan_at(29);
+        assert_eq!(first.strong_count(), 1);
+        orphan_at(30);
+        assert_eq!(first.strong_count(), 0);
+    }
 
     #[tokio::test]
     async fn a_backlog_is_only_overdue_while_its_oldest_release_is_unconfirmed() {

@@ -33,6 +33,8 @@ struct Deferred {
     lease: Arc<Lease>,
     /// Allocated by the first call that waits for this release.
     awaited: Option<Arc<AwaitedRelease>>,
+    /// Whether the release was [left to later calls](DeferredEntry::leave_to_later_calls).
+    is_orphaned: bool,
 }
 
 impl Deferred {
@@ -56,6 +58,23 @@ pub(crate) struct DeferredEntry {
     lease: Arc<Lease>,
 }
 
+impl DeferredEntry {
+    /// Keeps the release in the index, because no keeper is left to send it. A later call for the key then sends it.
+    pub(crate) fn leave_to_later_calls(self, now: Instant) {
+        let (shard, key_hash) = self.index.shard_of(&self.lease.key);
+        let mut releases = shard.lock();
+        // Nothing else removes the orphans whose keys are not used again.
+        releases.retain(|release| !release.is_orphaned || release.lease.deadline() > now);
+        // Dropping `self` removes the first entry of its lease, so add a second one.
+        releases.push_back(Deferred {
+            key_hash,
+            lease: Arc::clone(&self.lease),
+            awaited: None,
+            is_orphaned: true,
+        });
+    }
+}
+
 impl Drop for DeferredEntry {
     fn drop(&mut self) {
         self.index.remove(&self.lease);
@@ -71,7 +90,12 @@ impl Default for DeferredReleases {
 impl DeferredReleases {
     pub(crate) fn insert(self: &Arc<Self>, lease: &Arc<Lease>) -> DeferredEntry {
         let (shard, key_hash) = self.shard_of(&lease.key);
-        shard.lock().push_back(Deferred { key_hash, lease: Arc::clone(lease), awaited: None });
+        shard.lock().push_back(Deferred {
+            key_hash,
+            lease: Arc::clone(lease),
+            awaited: None,
+            is_orphaned: false,
+        });
         DeferredEntry { index: Arc::clone(self), lease: Arc::clone(lease) }
     }
 
