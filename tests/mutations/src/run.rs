@@ -35,11 +35,11 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(150);
 /// Cargo does not run, or its output cannot be saved.
 pub fn run(patch: &Patch, tree: &Path, target: &Path) -> io::Result<Outcome> {
     let log = target.join(format!("{}.log", patch.name));
-    if !cargo(patch, tree, target, &log)?.arg("--no-run").status()?.success() {
+    if !cargo(&["--no-run"], patch, tree, target, &log)?.status()?.success() {
         return Ok(Outcome::Invalid("it does not compile".to_owned()));
     }
     for _ in 0..2 {
-        let has_passed = succeeds_in_time(&mut cargo(patch, tree, target, &log)?)?;
+        let has_passed = succeeds_in_time(&mut cargo(&[], patch, tree, target, &log)?)?;
         let outcome = judge(has_passed, &fs::read_to_string(&log)?);
         if outcome != Outcome::Noticed {
             return Ok(outcome);
@@ -48,10 +48,11 @@ pub fn run(patch: &Patch, tree: &Path, target: &Path) -> io::Result<Outcome> {
     Ok(Outcome::Noticed)
 }
 
-fn cargo(patch: &Patch, tree: &Path, target: &Path, log: &Path) -> io::Result<Command> {
+/// `options` go before the patch's arguments, which may end with arguments for the test binary.
+fn cargo(options: &[&str], patch: &Patch, tree: &Path, target: &Path, log: &Path) -> io::Result<Command> {
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     // As the whole suite is built, so that no patch compiles the dependencies again.
-    command.args(["test", "--workspace", "--all-features"]).args(&patch.test).current_dir(tree);
+    command.args(["test", "--workspace", "--all-features"]).args(options).args(&patch.test).current_dir(tree);
     command
         .env("CARGO_TARGET_DIR", target)
         .env("CARGO_INCREMENTAL", "1")
