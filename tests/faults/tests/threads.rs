@@ -97,7 +97,7 @@ fn a_shutdown_notices_the_end_of_the_last_call() {
 
 #[test]
 fn a_waiter_that_registers_during_a_release_does_not_sleep() {
-    race_is_absent(Redis, 164, 28);
+    race_is_absent(Redis, 164, 104);
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn a_hand_over_message_wakes_its_waiter() {
 
 #[test]
 fn a_waiter_does_not_overtake_the_subscription_of_its_connection() {
-    race_is_absent(Redis, 7099, 602);
+    race_is_absent(Redis, 7099, 2661);
 }
 
 #[test]
