@@ -1,4 +1,4 @@
-//! Measures what dropped guards cost: in a loop, in a mass drop, and while the server is frozen.
+//! Measures what dropped guards cost: in a loop, in a mass drop, on an [overloaded key](overload), and while the server is frozen.
 //!
 //! Each case runs in its own process, so that its peak memory is its own. To compare with an earlier commit, build this
 //! program there too.
@@ -16,28 +16,38 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{Outcome, measure::quantile, memory::acquire};
+use crate::{Outcome, measure::quantile, memory::acquire, overload};
 
 const COMMANDS: [&str; 3] = ["set", "eval", "evalsha"];
 const FREEZE: Duration = Duration::from_secs(60);
 const CALLER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Runs one case with `number` calls, guards or callers.
+/// Runs one case with `number` calls, guards, callers or calls per second.
 pub fn run(case: &str, number: usize) -> Outcome<()> {
+    let runtime = Runtime::new()?;
+    match case {
+        "postgres-semaphore" => runtime.block_on(overload::postgres_semaphore(number))?,
+        _ => runtime.block_on(on_redis(case, number))?,
+    }
+    let status = fs::read_to_string("/proc/self/status")?;
+    let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).ok_or("no peak")?;
+    println!("peak memory {}", peak.trim());
+    Ok(())
+}
+
+async fn on_redis(case: &str, number: usize) -> Outcome<()> {
     let server = RedisServer::start();
-    Runtime::new()?.block_on(async {
-        let locks = LockManager::connect(&server.url()).await?;
-        match case {
-            "loop" => in_a_loop(&locks, number).await?,
-            "mass" => all_at_once(&locks, &server, number).await?,
-            "frozen" => while_frozen(&locks, &server, number).await,
-            _ => return Err(format!("no case {case}").into()),
-        }
-        let status = fs::read_to_string("/proc/self/status")?;
-        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).ok_or("no peak")?;
-        println!("{} commands, peak memory {}", server.calls(&COMMANDS).await, peak.trim());
-        Ok(())
-    })
+    let locks = LockManager::connect(&server.url()).await?;
+    match case {
+        "loop" => in_a_loop(&locks, number).await?,
+        "mass" => all_at_once(&locks, &server, number).await?,
+        "frozen" => while_frozen(&locks, &server, number).await,
+        "semaphore" => overload::redis_semaphore(&server, number).await?,
+        "readers" => overload::writers_among_readers(&server, number).await?,
+        _ => return Err(format!("no case {case}").into()),
+    }
+    println!("{} commands", server.calls(&COMMANDS).await);
+    Ok(())
 }
 
 async fn in_a_loop(locks: &LockManager, calls: usize) -> Outcome<()> {

@@ -20,6 +20,7 @@ mod key_sets;
 mod many_keys;
 mod measure;
 mod memory;
+mod overload;
 mod quorum;
 mod server_cost;
 mod table;
