@@ -22,6 +22,7 @@ mod faulty_stores;
 mod idle_runtimes;
 mod late_grants;
 mod managers;
+mod observed;
 mod panics;
 mod releases;
 mod runtimes;

@@ -1,89 +1,19 @@
 //! What a call without `wait` does while the release of a dropped guard is slow, fails or hangs.
 
-use std::{
-    future::pending,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::time::Duration;
 
-use distlock::{LockError, LockManager, StoreError, StoreErrorKind};
+use distlock::{LockError, LockManager, StoreErrorKind};
 use futures_util::future::{join_all, try_join_all};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::TTL;
+use super::{
+    TTL,
+    observed::{Fate, Observed, busy_after, ms},
+};
 use crate::altered_store::{AlteredStore, Operation};
 
 /// How long a call waits for the release, according to docs/guarantees.md.
 const BOUND: Duration = Duration::from_secs(2);
-
-const fn ms(millis: u64) -> Duration {
-    Duration::from_millis(millis)
-}
-
-/// What happens to an operation on its way to the store.
-enum Fate {
-    Passes,
-    Takes(Duration),
-    Fails,
-    Hangs,
-}
-
-/// A manager on the paused clock, and the operations that it has sent.
-struct Observed {
-    locks: LockManager,
-    sent: Arc<Mutex<Vec<Operation>>>,
-}
-
-impl Observed {
-    /// `fate` gets each operation, the name of its key, and the time since this call.
-    fn new(fate: impl Fn(Operation, &str, Duration) -> Fate + Send + Sync + 'static) -> Self {
-        let (sent, start) = (Arc::new(Mutex::new(Vec::new())), Instant::now());
-        let log = Arc::clone(&sent);
-        let store = AlteredStore::new(move |operation, key| {
-            log.lock().unwrap().push(operation);
-            let fate = fate(operation, key.name(), start.elapsed());
-            async move {
-                match fate {
-                    Fate::Passes => {}
-                    Fate::Takes(time) => sleep(time).await,
-                    Fate::Fails => return Err(StoreError::new(StoreErrorKind::Unavailable, "an outage")),
-                    Fate::Hangs => pending().await,
-                }
-                Ok(())
-            }
-        });
-        Self { locks: LockManager::builder().store(store).ttl(TTL).build().unwrap(), sent }
-    }
-
-    /// Only alters the releases.
-    fn with_releases(fate: impl Fn(&str, Duration) -> Fate + Send + Sync + 'static) -> Self {
-        Self::new(
-            move |operation, key, at| {
-                if operation == Operation::Release { fate(key, at) } else { Fate::Passes }
-            },
-        )
-    }
-
-    async fn drop_guard(&self, key: &str) {
-        drop(self.locks.lock(key).acquire().await.unwrap());
-    }
-
-    /// Returns how many acquires and releases were sent since the last call of this method.
-    fn take_counts(&self) -> (usize, usize) {
-        let sent = std::mem::take(&mut *self.sent.lock().unwrap());
-        let count = |wanted| sent.iter().filter(|operation| **operation == wanted).count();
-        (count(Operation::Acquire), count(Operation::Release))
-    }
-}
-
-/// Returns how long a call has waited before it failed with `Busy`.
-#[track_caller]
-fn busy_after<T: std::fmt::Debug>(result: Result<T, LockError>) -> Duration {
-    match result {
-        Err(LockError::Busy { waited, .. }) => waited,
-        other => panic!("{other:?}"),
-    }
-}
 
 #[tokio::test(start_paused = true)]
 async fn a_prompt_release_is_sent_once_and_costs_one_more_attempt() {
