@@ -5,10 +5,10 @@
 //!   store.
 //! - [`once`] checks the completion record, and ends a wait as soon as the work is completed.
 //! - [`several`] acquires several keys for one call.
-//! - [`dropped_guards`] retries an attempt that may have overtaken the release of a dropped guard.
+//! - [`dropped_guards`] waits for the releases that an attempt could overtake.
 //! - [`campaign_errors`] reports the store errors of a call that campaigns in a leader election.
 //!
-//! A call without `wait` normally makes one attempt. A call with `wait` joins its runtime's queue for the key, and
+//! A call without `wait` makes one attempt. A call with `wait` joins its runtime's queue for the key, and
 //! becomes the *contender* when it reaches the front. The contender sends a request, sleeps until it is woken
 //! or its next attempt is due, and repeats.
 //!

@@ -9,9 +9,6 @@
 //!
 //! After its wait, the call continues with the keys that follow the busy key. So a busy key only repeats the requests
 //! of one group, however large the set is.
-//!
-//! A call without `wait` treats the [release of a dropped guard](super::dropped_guards) in the same way: it releases the
-//! later keys, waits, and continues from the busy key.
 
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use tokio::time::Instant;
@@ -36,6 +33,11 @@ impl Call<'_> {
     /// # Cancel safety
     /// See [`Call`], for each key. Every granted key has a guard, which releases it on drop.
     pub(crate) async fn acquire_all(&self, keys: Vec<Key>) -> Result<LockGuard, LockError> {
+        // Wait before the first request, so that the call holds no key meanwhile.
+        let releases: Vec<_> = keys.iter().filter_map(|key| self.earlier_releases(key)).collect();
+        if !releases.is_empty() {
+            self.wait_for_releases(releases).await;
+        }
         let deadline = self.options.wait.deadline(self.began);
         // The start of the current streak of attempts that lost a key during their last round trip.
         let mut late_since = None;
@@ -79,28 +81,17 @@ impl Call<'_> {
             Call { key: &keys[at], options, reached_key: Moment::now(), ..*self }.acquire(wait).await
         };
         let wait = self.options.wait;
-        // The keys whose attempt may have overtaken the release of a dropped guard. Each is retried once.
-        let mut overtaken = Vec::new();
         while held.len() < keys.len() {
-            let (group, retried) = (held.len()..keys.len().min(held.len() + GROUP_LEN), overtaken.len());
-            let may_retry: Vec<_> = group
-                .clone()
-                .map(|at| self.may_overtake_release(&keys[at]) && !overtaken.contains(&at))
-                .collect();
-            let results = join_all(group.clone().map(|at| acquire(at, Wait::No))).await;
+            let group = held.len()..keys.len().min(held.len() + GROUP_LEN);
             let mut first_error = None;
-            for ((at, may_retry), result) in group.zip(may_retry).zip(results) {
+            for result in join_all(group.map(|at| acquire(at, Wait::No))).await {
                 match result {
-                    Ok(guard) if at == held.len() => held.push(guard),
+                    Ok(guard) if first_error.is_none() => held.push(guard),
                     Ok(guard) => guard.release_all_in_background(),
-                    Err(LockError::Busy { .. }) if may_retry => overtaken.push(at),
                     Err(error) => first_error = first_error.or(Some(error)),
                 }
             }
-            let Some(first_error) = first_error else {
-                join_all(overtaken[retried..].iter().map(|at| self.wait_for_releases(&keys[*at]))).await;
-                continue;
-            };
+            let Some(first_error) = first_error else { continue };
             if wait.deadline(self.began).is_some_and(|end| Instant::now() >= end) {
                 return Err(first_error);
             }

@@ -6,7 +6,7 @@
 //!
 //! The task never waits for another holder. That holder may be repeating the work, and stores its own record.
 
-use std::{future::poll_fn, mem::replace, time::Duration};
+use std::{future::poll_fn, mem::replace, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use tokio::{runtime::Handle, time::sleep};
 
@@ -83,11 +83,12 @@ impl LateRecordOnDrop<'_> {
 
 impl Drop for LateRecordOnDrop<'_> {
     fn drop(&mut self) {
-        let LockGuard { lease, keeper, .. } = self.guard;
+        let LockGuard { lease, keeper, has_late_record, .. } = self.guard;
         if !self.is_needed || keeper.is_inherited() {
             return;
         }
         let Ok(runtime) = Handle::try_current() else { return };
+        has_late_record.store(true, Relaxed);
         // The task counts as a guard, so that a drain waits for it.
         keeper.manager.guards.begin();
         let record = LateRecord {

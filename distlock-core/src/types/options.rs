@@ -39,7 +39,8 @@ pub enum Release {
     /// program exits immediately, the key may stay locked until its TTL expires.
     ///
     /// The release is sent ahead of any later command from the same tokio runtime. A later command can only
-    /// overtake it if the connection breaks or the server has lost its cached scripts.
+    /// overtake it if the connection breaks, the server has lost its cached scripts, or a proxy reorders commands.
+    /// Later calls do not wait for this release, as they do for a [dropped guard](crate::LockGuard#releasing).
     Background,
 }
 

@@ -3,7 +3,8 @@
 use std::{future::Future, sync::Arc, time::Duration};
 
 use distlock::{
-    Acquired, FencingToken, Holder, Key, MemoryStore, OwnerToken, Store, StoreError, StoreFuture,
+    Acquired, Capabilities, Done, FencingToken, Holder, Key, MemoryStore, OwnerToken, Store, StoreError,
+    StoreFuture,
 };
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -12,6 +13,7 @@ pub(crate) enum Operation {
     Renew,
     Release,
     RaiseFence,
+    MarkDone,
 }
 
 type Step = Arc<dyn Fn(Operation, &Key) -> StoreFuture<()> + Send + Sync>;
@@ -87,5 +89,45 @@ impl Store for AlteredStore {
 
     fn releases_failed_acquires(&self) -> bool {
         self.releases_failed_acquires
+    }
+}
+
+/// Adds permits, readers and `once` to an [`AlteredStore`], which other tests use as a store without them.
+pub(crate) struct WithAllKinds(pub(crate) AlteredStore);
+
+impl Store for WithAllKinds {
+    fn capabilities(&self) -> Capabilities {
+        self.0.store.capabilities()
+    }
+
+    fn acquire(&self, key: &Key, owner: &OwnerToken, ttl: Duration, fenced: bool) -> StoreFuture<Acquired> {
+        self.0.acquire(key, owner, ttl, fenced)
+    }
+
+    fn renew(&self, key: &Key, owner: &OwnerToken, ttl: Duration) -> StoreFuture<bool> {
+        self.0.renew(key, owner, ttl)
+    }
+
+    fn release(&self, key: &Key, owner: &OwnerToken) -> StoreFuture<bool> {
+        self.0.release(key, owner)
+    }
+
+    fn inspect(&self, key: &Key) -> StoreFuture<Option<Holder>> {
+        self.0.inspect(key)
+    }
+
+    fn mark_done(
+        &self,
+        key: &Key,
+        owner: &OwnerToken,
+        ttl: Duration,
+        lasts: Duration,
+        result: &str,
+    ) -> StoreFuture<bool> {
+        self.0.altered(Operation::MarkDone, key, self.0.store.mark_done(key, owner, ttl, lasts, result))
+    }
+
+    fn done(&self, key: &Key) -> StoreFuture<Option<Done>> {
+        self.0.store.done(key)
     }
 }

@@ -13,6 +13,7 @@ use test_support::{RedisServer, eventually};
 use crate::long_timeouts;
 
 mod acquires_in_doubt;
+mod awaited_releases;
 mod drain;
 mod dropped_futures;
 mod endings;

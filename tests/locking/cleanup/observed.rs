@@ -10,7 +10,7 @@ use distlock::{LockError, LockManager, StoreError, StoreErrorKind};
 use tokio::time::{Instant, sleep};
 
 use super::TTL;
-use crate::altered_store::{AlteredStore, Operation};
+use crate::altered_store::{AlteredStore, Operation, WithAllKinds};
 
 pub(super) const fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
@@ -48,7 +48,7 @@ impl Observed {
                 Ok(())
             }
         });
-        Self { locks: LockManager::builder().store(store).ttl(TTL).build().unwrap(), sent }
+        Self { locks: LockManager::builder().store(WithAllKinds(store)).ttl(TTL).build().unwrap(), sent }
     }
 
     /// Only alters the releases.

@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use distlock::{LockError, LockManager, StoreErrorKind};
 use futures_util::future::{join_all, try_join_all};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::{
+    runtime::Builder,
+    time::{Instant, sleep, timeout},
+};
 
 use super::{
     TTL,
@@ -16,13 +19,13 @@ use crate::altered_store::{AlteredStore, Operation};
 const BOUND: Duration = Duration::from_secs(2);
 
 #[tokio::test(start_paused = true)]
-async fn a_prompt_release_is_sent_once_and_costs_one_more_attempt() {
+async fn a_prompt_release_is_sent_once_and_followed_by_one_attempt() {
     let store = Observed::with_releases(|_, _| Fate::Takes(ms(20)));
     store.drop_guard("k").await;
     store.take_counts();
     let start = Instant::now();
     let _guard = store.locks.lock("k").acquire().await.unwrap();
-    assert_eq!((start.elapsed(), store.take_counts()), (ms(20), (2, 1)));
+    assert_eq!((start.elapsed(), store.take_counts()), (ms(20), (1, 1)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -38,7 +41,7 @@ async fn without_an_unconfirmed_release_of_its_key_a_call_makes_one_attempt() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_that_is_confirmed_before_the_busy_reply_arrives_is_noticed() {
+async fn an_acquire_with_a_slow_reply_does_not_overtake_the_release() {
     let store =
         AlteredStore::answers_late(|operation| if operation == Operation::Acquire { ms(50) } else { ms(0) });
     let locks = LockManager::builder().store(store).build().unwrap();
@@ -47,7 +50,7 @@ async fn a_release_that_is_confirmed_before_the_busy_reply_arrives_is_noticed() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_lease_of_the_second_attempt_starts_anew() {
+async fn the_lease_starts_after_the_wait_for_a_release() {
     let store = Observed::with_releases(|_, _| Fate::Takes(ms(1900)));
     store.drop_guard("k").await;
     let guard = store.locks.lock("k").ttl(ms(1000)).acquire().await.unwrap();
@@ -85,18 +88,22 @@ async fn max_hold_of_several_keys_starts_after_the_wait_for_a_release() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_does_not_wait_for_a_release_if_another_of_its_keys_has_failed() {
+async fn a_call_waits_for_a_release_even_if_another_of_its_keys_then_fails() {
     let store = Observed::new(|operation, key, _| match (operation, key) {
-        (Operation::Release, "dropped") => Fate::Hangs,
+        (Operation::Release, "slow") => Fate::Takes(ms(20)),
+        (Operation::Release, "stuck") => Fate::Hangs,
         (Operation::Acquire, "failing") => Fate::Fails,
         _ => Fate::Passes,
     });
-    store.drop_guard("dropped").await;
     let _holder = store.locks.lock("held").acquire().await.unwrap();
-    let start = Instant::now();
+    store.drop_guard("stuck").await;
     for other in ["failing", "held"] {
-        let error = store.locks.lock_all(["dropped", other]).acquire().await.unwrap_err();
-        assert_eq!((error.key(), start.elapsed()), (other, Duration::ZERO));
+        store.drop_guard("slow").await;
+        for (dropped, wait) in [("slow", ms(20)), ("stuck", BOUND)] {
+            let start = Instant::now();
+            let error = store.locks.lock_all([dropped, other]).acquire().await.unwrap_err();
+            assert_eq!((error.key(), start.elapsed()), (other, wait));
+        }
     }
 }
 
@@ -111,7 +118,7 @@ async fn calls_with_a_wait_keep_their_deadline() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_during_an_outage_fails_without_waiting_for_the_release() {
+async fn a_call_during_an_outage_fails_once_its_takeover_has_failed() {
     let store = Observed::new(|_, _, at| if at < ms(10) { Fate::Passes } else { Fate::Fails });
     let guard = store.locks.lock("k").acquire().await.unwrap();
     sleep(ms(10)).await;
@@ -119,7 +126,7 @@ async fn a_call_during_an_outage_fails_without_waiting_for_the_release() {
     let start = Instant::now();
     let failed = store.locks.lock("k").acquire().await;
     assert!(matches!(failed, Err(LockError::Store { .. })), "{failed:?}");
-    assert_eq!(start.elapsed(), Duration::ZERO);
+    assert_eq!(start.elapsed(), ms(100));
 }
 
 #[tokio::test(start_paused = true)]
@@ -129,8 +136,47 @@ async fn a_call_does_not_wait_for_the_keepers_backoff() {
     store.drop_guard("k").await;
     sleep(ms(2300)).await;
     let start = Instant::now();
+    for _failed_takeover in 0..2 {
+        assert_eq!(busy_after(store.locks.lock("k").acquire().await), ms(100));
+    }
     let _guard = store.locks.lock("k").acquire().await.unwrap();
     assert_eq!(start.elapsed(), ms(300));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_takeover_ends_the_wait_of_all_calls_for_that_release() {
+    let store = Observed::with_releases(
+        |key, at| if key == "k" && at >= ms(100) { Fate::Fails } else { Fate::Hangs },
+    );
+    store.drop_guard("k").await;
+    store.drop_guard("other").await;
+    sleep(ms(1)).await;
+    store.take_counts();
+    let crowd = join_all((0..500).map(|_| store.locks.lock("k").acquire()));
+    let latecomer = async {
+        sleep(ms(60)).await;
+        store.locks.lock_all(["k", "other"]).acquire().await
+    };
+    let (crowd, latecomer) = tokio::join!(crowd, latecomer);
+    assert!(crowd.into_iter().all(|call| busy_after(call) == ms(100)));
+    assert_eq!(busy_after(latecomer), ms(40));
+    assert_eq!(store.take_counts(), (502, 1));
+}
+
+#[test]
+fn callers_with_a_short_timeout_get_the_expired_key_of_an_idle_or_ended_runtime() {
+    let runtime = || Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
+    for is_idle in [true, false] {
+        // This store has no background thread, so only a call can send the release.
+        let (request, first) = (LockManager::in_memory().lock("k").ttl(TTL), runtime());
+        drop(first.block_on(request.clone().acquire()).unwrap());
+        let _idle = is_idle.then_some(first);
+        runtime().block_on(async {
+            timeout(ms(50), request.clone().acquire()).await.unwrap_err();
+            sleep(TTL).await;
+            let _guard = timeout(ms(50), request.acquire()).await.unwrap().unwrap();
+        });
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -166,7 +212,7 @@ async fn a_call_that_is_cancelled_while_it_sends_the_release_does_not_block_the_
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_second_attempt_does_not_overtake_a_local_waiter() {
+async fn the_attempt_after_the_wait_does_not_overtake_a_local_waiter() {
     let store = Observed::with_releases(|_, _| Fate::Takes(ms(50)));
     store.drop_guard("k").await;
     let waiter = async {

@@ -2,7 +2,7 @@
 
 use std::{future::pending, thread};
 
-use distlock::{LockError, LockManager, distributed_lock};
+use distlock::{LockError, LockManager, Release, distributed_lock};
 use futures_util::future::try_join_all;
 use tokio::{
     runtime::{Builder, Runtime},
@@ -37,6 +37,30 @@ async fn the_last_permit_is_free_for_the_next_call(store: Fixture) {
         let request = locks.lock(format!("seats:{permits}")).permits(permits);
         let _others = try_join_all((1..permits).map(|_| request.clone().acquire())).await.unwrap();
         assert_no_call_is_skipped(request).await;
+    }
+}
+
+on_every_store!(a_pool_of_tasks_with_as_many_permits_is_never_busy);
+async fn a_pool_of_tasks_with_as_many_permits_is_never_busy(store: Fixture) {
+    let request = store.manager("one").await.lock("seats").permits(9);
+    try_join_all((0..9).map(|_| tokio::spawn(assert_no_call_is_skipped(request.clone())))).await.unwrap();
+}
+
+on_every_store!(a_background_release_comes_before_the_next_call_of_its_runtime);
+async fn a_background_release_comes_before_the_next_call_of_its_runtime(store: Fixture) {
+    let locks = store.manager("one").await;
+    let mut requests =
+        vec![locks.lock("a"), locks.lock("a").shared(), locks.lock("a").fenced(), locks.lock_all(["a", "b"])];
+    let mut other_permits = Vec::new();
+    for permits in [2, 70] {
+        let request = locks.lock(format!("seats:{permits}")).permits(permits);
+        other_permits.extend(try_join_all((1..permits).map(|_| request.clone().acquire())).await.unwrap());
+        requests.push(request);
+    }
+    for request in requests {
+        for _ in 0..ROUNDS {
+            request.clone().release(Release::Background).run(async {}).await.unwrap();
+        }
     }
 }
 

@@ -50,7 +50,7 @@ mod ticket;
 
 #[cfg(any(feature = "postgres", feature = "replay"))]
 pub(crate) use commits::Commits;
-pub(crate) use deferred::{AwaitedRelease, DeferredEntry, DeferredReleases};
+pub(crate) use deferred::{AwaitedRelease, DeferredEntry, DeferredReleases, EarlierReleases};
 pub use health::LeaseHealth;
 use key_set::KeySet;
 pub(crate) use owner::{Abandoned, Action, Cleanup, Event, Owner, OwnerState, PendingAcquire, Sent, Stage};

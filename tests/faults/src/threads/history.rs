@@ -136,8 +136,16 @@ impl History {
         if call.wait != Some(Duration::ZERO) {
             return call.wait.is_some();
         }
+        // The guarantee's exceptions: a background release is only ahead of its own runtime's calls, and finished work
+        // whose call is cancelled is recorded late.
+        let may_be_overtaken = |other: &Call| match other.form {
+            Form::RunAndReleaseInBackground => other.lane != call.lane,
+            Form::Once { succeeds } => succeeds && other.cancelled_at_event.is_some(),
+            _ => false,
+        };
         let is_out_of_the_way = |other: &Started| {
             other.has_held
+                && !may_be_overtaken(&other.call)
                 && other.returned_at.is_some_and(|at| at < self.started[&call.id].at)
                 && other.call.is_in_first_process() == call.is_in_first_process()
         };
