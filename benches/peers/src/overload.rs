@@ -1,4 +1,4 @@
-//! Measures how promptly an overloaded key refuses calls without `wait`, while its holders keep dropping their guards.
+//! Measures how promptly an overloaded key rejects calls without `wait`, while its holders keep dropping their guards.
 //!
 //! Calls arrive at random times, whether or not earlier calls have returned. Every run has the same arrivals and holds.
 
@@ -25,27 +25,32 @@ const WRITERS_PER_SECOND: usize = 10;
 pub async fn postgres_semaphore(rate: usize) -> Outcome<()> {
     let server = PostgresServer::start();
     let locks = LockManager::connect(&server.url()).await?;
-    send_traffic("calls", locks.lock("k").permits(100), rate).await
+    send_traffic("calls", locks.lock("k").permits(100), rate).await;
+    locks.shutdown().await;
+    Ok(())
 }
 
 /// Calls a semaphore with 1,000 permits over a round trip of 2 ms. It is full from 2,000 calls per second.
 pub async fn redis_semaphore(server: &RedisServer, rate: usize) -> Outcome<()> {
     let locks = LockManager::connect(&delay::proxy(server.port(), Duration::from_millis(2))?).await?;
-    send_traffic("calls", locks.lock("k").permits(1000), rate).await
+    send_traffic("calls", locks.lock("k").permits(1000), rate).await;
+    locks.shutdown().await;
+    Ok(())
 }
 
 /// Calls a key for a few writers among `rate` readers per second, over a round trip of 20 ms.
 pub async fn writers_among_readers(server: &RedisServer, rate: usize) -> Outcome<()> {
     let locks = LockManager::connect(&delay::proxy(server.port(), Duration::from_millis(20))?).await?;
-    tokio::try_join!(
+    tokio::join!(
         send_traffic("readers", locks.lock("k").shared(), rate),
         send_traffic("writers", locks.lock("k"), WRITERS_PER_SECOND),
-    )?;
+    );
+    locks.shutdown().await;
     Ok(())
 }
 
 /// Makes `rate` calls per second, and prints their results.
-async fn send_traffic(name: &str, request: LockRequest, rate: usize) -> Outcome<()> {
+async fn send_traffic(name: &str, request: LockRequest, rate: usize) {
     let (start, mut random, mut calls) = (Instant::now(), Rng::with_seed(1), JoinSet::new());
     let mut arrival = start;
     while arrival < start + DURATION {
@@ -72,5 +77,4 @@ async fn send_traffic(name: &str, request: LockRequest, rate: usize) -> Outcome<
         let [median, slow] = [0.5, 0.99].map(|of| quantile(busy_ms.clone(), of));
         println!("time to `Busy`: median {median:.1} ms, 99th percentile {slow:.1} ms");
     }
-    Ok(())
 }
