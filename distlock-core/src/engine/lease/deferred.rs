@@ -53,7 +53,8 @@ impl DeferredReleases {
         let mut shard = self.shard_of(&lease.key).0.lock();
         let releases = shard.list_of(lease);
         let position = releases.iter().position(|release| Arc::ptr_eq(&release.lease, lease));
-        let removed = position.and_then(|position| releases.swap_remove_front(position));
+        // Keep the order, so that the calls for a key wait for the same release and share its takeover.
+        let removed = position.and_then(|position| releases.remove(position));
         // A waker can run any code, so it is called outside the lock.
         drop(shard);
         if let Some(awaited) = removed.and_then(|removed| removed.awaited) {
@@ -159,7 +160,7 @@ impl Drop for DeferredEntry {
     }
 }
 
-/// The releases are in plain lists, roughly oldest first, which is also the usual order of removal. A map would have to
+/// The releases are in plain lists, oldest first, which is also the usual order of removal. A map would have to
 /// hold many releases per key, for permits and readers, and a `BTreeMap` added 4% to the instructions of a lock with a
 /// dropped guard.
 #[derive(Default)]
