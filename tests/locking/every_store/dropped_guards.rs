@@ -2,7 +2,7 @@
 
 use std::{future::pending, thread};
 
-use distlock::{LockError, LockManager, Release, distributed_lock};
+use distlock::{LockError, LockManager, distributed_lock};
 use futures_util::future::try_join_all;
 use tokio::{
     runtime::{Builder, Runtime},
@@ -11,7 +11,10 @@ use tokio::{
 };
 
 use super::{LONG, fixture::Fixture};
-use crate::{dropped_guards::assert_no_call_is_skipped, events::recorder::Recorder};
+use crate::{
+    dropped_guards::{assert_background_releases_stay_ahead, assert_no_call_is_skipped},
+    events::recorder::Recorder,
+};
 
 /// How often a test repeats its race.
 const ROUNDS: usize = 20;
@@ -58,9 +61,7 @@ async fn a_background_release_comes_before_the_next_call_of_its_runtime(store: F
         requests.push(request);
     }
     for request in requests {
-        for _ in 0..ROUNDS {
-            request.clone().release(Release::Background).run(async {}).await.unwrap();
-        }
+        assert_background_releases_stay_ahead(request).await;
     }
 }
 

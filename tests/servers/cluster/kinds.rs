@@ -6,7 +6,7 @@ use distlock::{LockError, LockGuard};
 use test_support::in_time;
 
 use super::{MINUTE, SOON, connect, is_left_alone, own, shared};
-use crate::dropped_guards::assert_no_call_is_skipped;
+use crate::dropped_guards::{assert_background_releases_stay_ahead, assert_no_call_is_skipped};
 
 #[tokio::test]
 async fn the_permits_of_any_key_are_granted_and_handed_over() {
@@ -140,6 +140,11 @@ async fn a_leader_finishes_its_step_before_the_next_one_starts() {
     let cluster = shared().await;
     let (one, two) = (connect(cluster).await, connect(cluster).await);
     crate::change_of_leader::change_leaders(&one, &two).await;
+}
+
+#[tokio::test]
+async fn a_background_release_comes_before_the_next_call() {
+    assert_background_releases_stay_ahead(connect(shared().await).await.lock("background")).await;
 }
 
 #[tokio::test]

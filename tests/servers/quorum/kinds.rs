@@ -11,7 +11,7 @@ use test_support::{eventually, in_time};
 use tokio::time::sleep;
 
 use super::{NEVER, SOON, nodes_with, quorum, servers};
-use crate::dropped_guards::assert_no_call_is_skipped;
+use crate::dropped_guards::{assert_background_releases_stay_ahead, assert_no_call_is_skipped};
 
 #[tokio::test]
 async fn lists_in_opposite_orders_take_turns_while_a_node_is_down() {
@@ -61,6 +61,15 @@ async fn a_leader_finishes_its_step_before_the_next_one_starts() {
     let servers = servers::<3>();
     let [one, two] = [(); 2].map(|()| quorum(&servers).build().unwrap());
     crate::change_of_leader::change_leaders(&one, &two).await;
+}
+
+#[tokio::test]
+async fn a_background_release_comes_before_the_next_call() {
+    let servers = servers::<3>();
+    let locks = quorum(&servers).connect().await.unwrap();
+    assert_background_releases_stay_ahead(locks.lock("all nodes")).await;
+    servers[0].pause();
+    assert_background_releases_stay_ahead(locks.lock("a majority")).await;
 }
 
 #[tokio::test]
