@@ -48,7 +48,7 @@ impl LockManager {
     ///   feature. `postgresql://` is an alias. This creates the `distlock` schema if it is missing.
     /// - `file:///absolute/directory` or `file:relative/directory`: a directory, for the processes of one
     ///   machine. This creates the directory if its parent exists. See `distlock::guide::file`.
-    /// - `memory://`: an in-memory store, which does not exclude other processes.
+    /// - `memory://`: a new in-memory store each time, which only this manager and its clones share.
     ///
     /// With the `tls` feature, you can also use `rediss://`, `valkeys://`, `rediss-sentinel://`,
     /// `rediss-cluster://` and `redlocks://`.
