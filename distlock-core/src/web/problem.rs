@@ -31,8 +31,8 @@ const STORE_RETRY_AFTER: Duration = Duration::from_secs(1);
 /// `Busy` and `AlreadyDone` share the status 409, so clients should check the `type` in the response body: a
 /// retry can succeed after `Busy`, but not after `AlreadyDone`.
 ///
-/// After `Lost`, the work may be partly done, and a retry runs it again. Many HTTP clients retry every 5xx
-/// response automatically, so make such work safe to repeat.
+/// After `Lost`, or any error of a nested lock, the work may be partly done, and a retry runs it again. Many HTTP
+/// clients retry every 5xx response automatically, so make such work safe to repeat.
 ///
 /// The response body tells the client what to do next. It reveals nothing about the server, and includes the
 /// key only if you call [`with_key`](Self::with_key).

@@ -63,3 +63,12 @@ async fn a_returned_future_borrows_only_what_its_body_names() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn a_function_with_the_manuals_boxed_error_can_be_spawned() {
+    #[distributed_lock(key = "boxed", locks = locks)]
+    async fn work(locks: LockManager) -> Result<u8, Box<dyn std::error::Error + Send + Sync>> {
+        Ok("7".parse()?)
+    }
+    assert_eq!(tokio::spawn(work(LockManager::in_memory())).await.unwrap().unwrap(), 7);
+}

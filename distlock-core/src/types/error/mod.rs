@@ -19,6 +19,9 @@ pub use store::{StoreError, StoreErrorKind};
 /// show a password or an owner token, the secret that proves who holds a lock.
 /// `distlock::guide::troubleshooting` lists the messages, and the symptoms that come without an error.
 ///
+/// Each variant describes the call for that key. An outer function that passes the error on with `?` has partly
+/// run: see "Nested locks" in `distlock::guide::locks`.
+///
 /// # HTTP and gRPC responses
 /// With the `axum`, `actix-web` or `tonic` feature, you can return a `LockError` from a handler. The HTTP
 /// status is 409 for [`Busy`](Self::Busy) and [`AlreadyDone`](Self::AlreadyDone), 422 for
@@ -90,8 +93,8 @@ pub enum LockError {
         is_limit_zero: bool,
     },
 
-    /// The call uses [`once`](crate::LockRequest::once) and the work has already completed, so it did not run
-    /// again.
+    /// The call uses [`once`](crate::LockRequest::once) and this key's work has already completed, so it did
+    /// not run again.
     ///
     /// This is normal, and usually means that another instance ran the job or that a client repeated a
     /// request. Calls without `once` can still lock the key.
@@ -116,7 +119,7 @@ pub enum LockError {
     /// The idempotency key was already used with different parameters, so the stored result was not replayed.
     ///
     /// The call uses `replay`, and its fingerprint differs from that of the first call. This usually means
-    /// that a client reused a key for a different request. The locked function did not run.
+    /// that a client reused a key for a different request. This key's function did not run.
     #[non_exhaustive]
     KeyReused {
         /// The key.
@@ -147,9 +150,9 @@ pub enum LockError {
 
     /// The store was unreachable, timed out, rejected the command, or sent an invalid response.
     ///
-    /// The locked function did not start, and whether the key is free is unknown. Usually the server is down
-    /// or unreachable from this host. Use [`StoreError::kind`] or [`StoreError::is_transient`] to decide
-    /// whether to retry.
+    /// If acquiring this key failed, its function did not start, but an outer function may have partly run. Whether
+    /// the key is free is unknown. Usually the server is down or unreachable from this host. Use
+    /// [`StoreError::kind`] or [`StoreError::is_transient`] to decide whether to retry.
     #[non_exhaustive]
     Store {
         /// The key. Empty if the operation had no key, as in
