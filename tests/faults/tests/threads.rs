@@ -97,7 +97,8 @@ fn a_shutdown_notices_the_end_of_the_last_call() {
 
 #[test]
 fn a_waiter_that_registers_during_a_release_does_not_sleep() {
-    race_is_absent(Redis, 164, 104);
+    race_is_absent(Redis, 8, 8);
+    race_is_absent(Redis, 164, 84);
 }
 
 #[test]
