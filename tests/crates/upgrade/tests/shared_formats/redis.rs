@@ -4,6 +4,16 @@ use test_support::{Proxy, RedisServer, eventually};
 
 use crate::{DIRECTIONS, TIMEOUT, service::Service};
 
+/// Waits until the waiter has replaced its first queue entry, which shows that it has read its first reply. Before that,
+/// the waiter cannot time a lease, so it responds to a hand-over with another request.
+async fn wait_for_heartbeat(server: &RedisServer) {
+    eventually(TIMEOUT, async || server.waiters_of("lock:k").await > 0).await;
+    let queue = server.keys().await.into_iter().find(|key| key.starts_with("lock:k\u{1f}w")).unwrap();
+    let entries = async || server.command::<Vec<String>>(&["ZRANGE", &queue, "0", "-1"]).await;
+    let first = entries().await;
+    eventually(TIMEOUT, async || entries().await != first).await;
+}
+
 /// A waiter that cannot read the notification still gets the lock when it next polls, which would hide an
 /// incompatible message. So the waiter's requests are blocked here.
 #[tokio::test]
@@ -20,7 +30,7 @@ async fn the_hand_over_message_of_the_other_version_is_enough_to_start_a_waiter(
             }
             let released = holder.acquire(&format!("a {kind}")).await;
             waiter.send(&format!("b {kind}")).await;
-            eventually(TIMEOUT, || async { server.waiters_of("lock:k").await > 0 }).await;
+            wait_for_heartbeat(&server).await;
 
             proxy.let_requests_flow(false);
             holder.succeed("a").await;
