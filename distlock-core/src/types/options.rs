@@ -38,8 +38,8 @@ pub enum Release {
     /// The trade-off is that other callers may find the key busy for about one more round trip. If the
     /// program exits immediately, the key may stay locked until its TTL expires.
     ///
-    /// The release is sent ahead of any later command from the same tokio runtime, and later calls do not wait for
-    /// it. A later command can only overtake the release in these cases:
+    /// The release is sent ahead of any later command from the same tokio runtime, so a call without `wait` does
+    /// not wait for it. A later command can only overtake the release in these cases:
     ///
     /// - The release has to be sent again, for example after an error, a broken connection, a Redis Cluster redirect
     ///   or the loss of the server's cached scripts.
