@@ -1,6 +1,9 @@
 //! An attempt that fails gives back the nodes that it was granted.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use distlock::{Key, LockManager, MemoryStore, OwnerToken, QuorumStore, Store};
 use tokio::time::sleep;
@@ -29,6 +32,26 @@ async fn an_attempt_that_fails_keeps_no_node() {
             node.release(&key, &other).await.unwrap();
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_acquire_is_sent_while_the_skipped_nodes_leave_no_majority() {
+    let (nodes, locks) = late_nodes::<3>();
+    for node in &nodes[1..] {
+        *node.acquire_lag.lock().unwrap() = NEVER;
+    }
+    locks.lock("discovers-the-outage").acquire().await.unwrap_err();
+    let acquires = nodes[0].acquires.load(Relaxed);
+
+    let waiter = tokio::spawn(locks.lock("k").wait(SOON).acquire());
+    let error = locks.lock("other").acquire().await.unwrap_err().to_string();
+    sleep(SOON / 2).await;
+    assert_eq!(nodes[0].acquires.load(Relaxed), acquires);
+    assert!(error.contains("2 of 3 nodes failed") && error.contains("not contacted"), "{error}");
+    assert!(!error.contains("no response yet"), "{error}");
+
+    *nodes[1].acquire_lag.lock().unwrap() = Duration::ZERO;
+    assert!(waiter.await.unwrap().unwrap().is_held());
 }
 
 #[tokio::test(start_paused = true)]

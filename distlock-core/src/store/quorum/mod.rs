@@ -53,7 +53,7 @@ use node::{Node, Nodes};
 use owners::{NodeState, Owner};
 use round::{MIN_SLOW_THRESHOLD, Round};
 use splits::Splits;
-use tally::{Tally, Verdict, majority, majority_free_in, majority_holder};
+use tally::{Tally, Verdict, majority, majority_free_in, majority_holder, require_majority};
 
 /// A store that implements Redlock: a lock is held when a majority of independent nodes has granted it.
 ///
@@ -75,7 +75,8 @@ use tally::{Tally, Verdict, majority, majority_free_in, majority_holder};
 ///
 /// # Node failures
 /// An unresponsive node is skipped until it responds to a background probe, so only the calls that discover
-/// an outage can be delayed by the node's timeout.
+/// an outage can be delayed by the node's timeout. While the remaining nodes are no majority, an acquire fails
+/// without sending anything.
 ///
 /// # Examples
 /// ```
@@ -223,12 +224,12 @@ impl Store for QuorumStore {
     fn hint(&self, key: &Key, _owner: &OwnerToken) -> HintFuture {
         let (nodes, key) = (self.quorum.nodes.clone(), key.clone());
         Box::pin(async move {
-            let up = nodes.iter().filter(|node| node.check().is_ok());
-            let changes: Vec<_> = up.map(|node| node.store.wait_for_change(&key)).collect();
-            if changes.is_empty() {
+            let up: Vec<_> = nodes.iter().filter(|node| node.check().is_ok()).collect();
+            // Watching a node costs it a command, and no acquire is sent without a majority.
+            if up.len() < majority(nodes.len()) {
                 return pending().await;
             }
-            let (hint, ..) = select_all(changes).await;
+            let (hint, ..) = select_all(up.into_iter().map(|node| node.store.wait_for_change(&key))).await;
             // The waiters of all processes get the hint at the same moment, so add jitter.
             sleep(MAX_HINT_DELAY.mul_f64(sys::fraction())).await;
             hint
@@ -278,6 +279,8 @@ impl Quorum {
         fenced: bool,
         min_timeout: Duration,
     ) -> Result<Acquired, StoreError> {
+        // An attempt that cannot win would only load the remaining nodes, until they are skipped as slow too.
+        require_majority(&self.nodes)?;
         let key = key.for_quorum_node();
         // Propose one token to all nodes: this host's time, or the highest token seen so far plus one.
         let highest = self.highest_fence.load(Ordering::Relaxed);

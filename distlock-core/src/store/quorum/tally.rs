@@ -107,6 +107,11 @@ impl<T: Vote> Tally<T> {
 
     /// Builds the `NoQuorum` error, which lists each failed or pending node and its error.
     pub(super) fn error(&self, nodes: &Nodes) -> StoreError {
+        self.error_with(nodes, "no response yet")
+    }
+
+    /// Like [`error`](Self::error), with this description of the nodes that have no result.
+    fn error_with(&self, nodes: &Nodes, without_result: &str) -> StoreError {
         let errors: Vec<_> = self.replies.iter().flatten().filter_map(|reply| reply.as_ref().err()).collect();
         let (accepted, rejected) = (self.accepted(), self.rejected());
         let mut detail = if errors.is_empty() {
@@ -116,7 +121,7 @@ impl<T: Vote> Tally<T> {
         };
         for (node, reply) in nodes.iter().zip(&self.replies) {
             let _ = match reply {
-                None => write!(detail, "; {}: no response yet", node.name),
+                None => write!(detail, "; {}: {without_result}", node.name),
                 Some(Err(error)) => write!(detail, "; {}: {error:?}", node.name),
                 Some(Ok(_)) => Ok(()),
             };
@@ -141,6 +146,13 @@ impl Tally<bool> {
             Verdict::Divided | Verdict::Failed => Err(self.error(nodes)),
         }
     }
+}
+
+/// Fails if a command would skip so many nodes that the others are no majority.
+pub(super) fn require_majority(nodes: &Nodes) -> Result<(), StoreError> {
+    let replies = nodes.iter().map(|node| node.admit().err().map(Err)).collect();
+    let skipped = Tally::<bool> { replies };
+    if skipped.is_decided() { Err(skipped.error_with(nodes, "not contacted")) } else { Ok(()) }
 }
 
 /// Returns the time until enough leases expire to free a majority, given the holder on each busy node.
