@@ -8,10 +8,9 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use futures_util::future::{Either, FutureExt};
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep_until};
 
-use super::{AttemptError, AttemptResult, Call, Request, ScopedOwner};
+use super::{AttemptError, AttemptResult, Call, Request, ScopedOwner, before, has_passed};
 use crate::{
     engine::{
         admission::Position,
@@ -30,27 +29,12 @@ impl Call<'_> {
     pub(super) async fn wait_until(&self, deadline: Option<Instant>) -> AttemptResult {
         let _waiting = GaugeGuard::new(Gauge::WaitingCalls, self.key.template());
         if let Some(queue) = self.keeper.wait_queues.join(self.key) {
-            let position = queue.admission.join(self.reached_key.at);
-            let mut entry = QueueEntry { call: self, queue: queue.into(), position: Some(position) };
-            loop {
-                let has_turn = before(deadline, entry.queue().admission.wait(position)).await.is_some();
-                if !has_turn || deadline.is_some_and(|deadline| Instant::now() >= deadline) {
-                    entry.leave_turns();
-                    return entry.give_up().await;
-                }
-                self.admit()?;
-                // Boxed to keep the future small for calls that are only queued, and for uncontended calls.
-                let contending = Box::pin(Contender::resume(&entry).contend(None, deadline));
-                match contending.await {
-                    Some(result) => return result,
-                    None => entry.queue().admission.step_back(position, self.reached_key.at),
-                }
-            }
+            return self.wait_behind_others(queue, deadline, None).await;
         }
-        let entry = QueueEntry { call: self, queue: OnceLock::new(), position: Some(Position::FIRST) };
+        let entry = QueueEntry::first(self);
         // The first call sends its request immediately. The deadline does not cancel this request, because
         // without the reply we would not know whether the key is held.
-        let mut contender = Contender::new(&entry);
+        let mut contender = Contender::new(&entry, self.new_owner());
         let contending = {
             let result = self
                 .attempt(
@@ -66,10 +50,54 @@ impl Call<'_> {
                 return result;
             }
             contender.record_result(&result, self.reached_key.at);
-            Box::pin(contender.contend(Some(result), deadline))
+            Box::pin(contender.contend_as_first(result, deadline))
         };
-        // The first call is the oldest waiter and the only contender, so it never steps back.
-        contending.await.unwrap_or_else(|| Err(AttemptError::Busy(SeenHolder::default())))
+        contending.await
+    }
+
+    /// Like [`wait_until`](Self::wait_until), for a call whose request with `owner` has failed with a transient `error`.
+    ///
+    /// The store may have granted that request, so the call keeps the owner. With a new one, it would wait for the
+    /// release of its own grant. [`attempt`](Self::attempt) has already replaced an owner that must not be reused.
+    pub(super) async fn retry_until(
+        &self,
+        deadline: Option<Instant>,
+        owner: ScopedOwner<'_>,
+        error: StoreError,
+    ) -> AttemptResult {
+        let _waiting = GaugeGuard::new(Gauge::WaitingCalls, self.key.template());
+        if let Some(queue) = self.keeper.wait_queues.join(self.key) {
+            // The owner's grant would block the waiters that are ahead of this call.
+            drop(owner);
+            return self.wait_behind_others(queue, deadline, Some(error)).await;
+        }
+        let entry = QueueEntry::first(self);
+        Contender::new(&entry, owner.into_owner()).contend_as_first(Err(error.into()), deadline).await
+    }
+
+    /// Waits in a `queue` that the call has just joined. `latest_error` is set if the call has already had a store error.
+    async fn wait_behind_others(
+        &self,
+        queue: Arc<WaitQueue>,
+        deadline: Option<Instant>,
+        mut latest_error: Option<StoreError>,
+    ) -> AttemptResult {
+        let position = queue.admission.join(self.reached_key.at);
+        let mut entry = QueueEntry { call: self, queue: queue.into(), position: Some(position) };
+        loop {
+            let has_turn = before(deadline, entry.queue().admission.wait(position)).await.is_some();
+            if !has_turn || has_passed(deadline) {
+                entry.leave_turns();
+                return entry.give_up().await;
+            }
+            self.admit()?;
+            // Boxed to keep the future small for calls that are only queued, and for uncontended calls.
+            let contending = Box::pin(Contender::resume(&entry).contend(None, deadline, &mut latest_error));
+            match contending.await {
+                Some(result) => return result,
+                None => entry.queue().admission.step_back(position, self.reached_key.at),
+            }
+        }
     }
 }
 
@@ -81,7 +109,12 @@ struct QueueEntry<'a> {
     position: Option<Position>,
 }
 
-impl QueueEntry<'_> {
+impl<'a> QueueEntry<'a> {
+    /// Creates the entry of a key's first call, which starts with the turn.
+    fn first(call: &'a Call<'a>) -> Self {
+        Self { call, queue: OnceLock::new(), position: Some(Position::FIRST) }
+    }
+
     fn queue(&self) -> &WaitQueue {
         // The key stays in the map as long as any call has an entry, so `find` succeeds.
         self.queue.get_or_init(|| self.call.keeper.wait_queues.find(self.call.key).unwrap_or_default())
@@ -104,7 +137,7 @@ impl QueueEntry<'_> {
     async fn give_up(&self) -> AttemptResult {
         {
             let queue_state = self.queue_state();
-            if queue_state.was_busy_since(self.call.reached_key.at) || queue_state.held_here {
+            if queue_state.was_held_since(self.call.reached_key.at) {
                 return Err(AttemptError::Busy(queue_state.holder()));
             }
         }
@@ -138,16 +171,11 @@ struct Contender<'a> {
 }
 
 impl<'a> Contender<'a> {
-    fn new(entry: &'a QueueEntry<'a>) -> Self {
+    fn new(entry: &'a QueueEntry<'a>, owner: Owner) -> Self {
         let call = entry.call;
         let Options { ttl, fenced, .. } = *call.options;
-        let state = WaitState {
-            owner: call.new_owner(),
-            ttl,
-            fenced,
-            waiting_since: call.reached_key.at,
-            next_attempt_at: None,
-        };
+        let state =
+            WaitState { owner, ttl, fenced, waiting_since: call.reached_key.at, next_attempt_at: None };
         Self { call, entry, state }
     }
 
@@ -167,7 +195,7 @@ impl<'a> Contender<'a> {
             }
             call.schedule_cleanup(&mut saved.owner);
         }
-        let mut contender = Self::new(entry);
+        let mut contender = Self::new(entry, call.new_owner());
         if is_behind_own_position {
             // Skip the backoff, because the runtime's readers now have no entry in the store's queue.
             contender.state.next_attempt_at = Some(Instant::now());
@@ -191,8 +219,16 @@ impl<'a> Contender<'a> {
         }
     }
 
+    /// Continues a key's first call, whose first attempt has had this `result`.
+    async fn contend_as_first(self, result: AttemptResult, deadline: Option<Instant>) -> AttemptResult {
+        // The first call is the oldest waiter and the only contender, so it never steps back.
+        let result = self.contend(Some(result), deadline, &mut None).await;
+        result.unwrap_or_else(|| Err(AttemptError::Busy(SeenHolder::default())))
+    }
+
     /// Alternates between sleeping and sending attempts until the key is granted or the deadline passes.
-    /// `result` is the outcome of an attempt that the caller has already made, if any.
+    /// `result` is the outcome of an attempt that the caller has already made, if any. `latest_error` is the call's
+    /// latest store error, which outlasts its turn.
     ///
     /// Returns `None` if the call has to step back into the local queue, because only one contender may wait
     /// at the store.
@@ -200,25 +236,25 @@ impl<'a> Contender<'a> {
         mut self,
         mut result: Option<AttemptResult>,
         deadline: Option<Instant>,
+        latest_error: &mut Option<StoreError>,
     ) -> Option<AttemptResult> {
         let Self { call, entry, .. } = self;
         let Options { ttl, fenced, fair, renew, .. } = *call.options;
         let terms = LeaseTerms { ttl, allows_takeover: call.options.allows_takeover() };
         let needs_queue = call.keeper.manager.capabilities.local_hand_over_needs_queue;
         entry.queue_state().set_local_hand_over((!fair && !fenced && renew).then_some(terms), needs_queue);
-        // The start of the current streak of store errors, and the latest error.
-        let mut failing = None;
+        // The start of the current streak of store errors.
+        let mut failing_since = None;
         let is_in_flight = loop {
             match result {
                 Some(Ok(lease)) => return Some(Ok(lease)),
                 Some(Err(AttemptError::Failed(error))) => {
-                    let since = failing.map_or_else(Instant::now, |(since, _)| since);
-                    if since.elapsed() >= error.retry_window(ttl) {
+                    if failing_since.get_or_insert_with(Instant::now).elapsed() >= error.retry_window(ttl) {
                         return Some(Err(error.into()));
                     }
-                    failing = Some((since, error));
+                    *latest_error = Some(error);
                 }
-                _ => failing = None,
+                _ => failing_since = None,
             }
             if let Some(due_at) = self.due_at() {
                 if entry.position.is_some_and(|position| entry.queue().admission.must_step_back(position)) {
@@ -234,12 +270,23 @@ impl<'a> Contender<'a> {
                     Some(Ok(None)) => self.state.next_attempt_at = None,
                 }
             }
-            result = before(deadline, self.attempt()).await;
+            result = match latest_error {
+                Some(error) if self.retry_needs_permit() => {
+                    // Both futures are boxed to keep this one small for a key that is only busy.
+                    let Some(permit) = Box::pin(call.wait_for_retry_permit(deadline)).await else {
+                        return Some(Err(error.clone().into()));
+                    };
+                    before(deadline, Box::pin(permit.hold_during(self.attempt()))).await
+                }
+                _ => before(deadline, self.attempt()).await,
+            };
             if result.is_none() {
                 break true;
             }
         };
-        if let Some((_, error)) = failing {
+        if failing_since.is_some()
+            && let Some(error) = latest_error.take()
+        {
             return Some(Err(error.into()));
         }
         if is_in_flight && !entry.queue_state().was_busy_since(call.reached_key.at) {
@@ -248,6 +295,15 @@ impl<'a> Contender<'a> {
             return Some(self.attempt().await);
         }
         Some(entry.give_up().await)
+    }
+
+    /// Whether a call that has had a store error must wait for a [permit](super::retries) before its next attempt.
+    ///
+    /// A call that has seen its key held has a position to keep, and hand-overs to accept. A request that the previous
+    /// contender has left in flight adds no load.
+    fn retry_needs_permit(&self) -> bool {
+        self.state.owner.pending.is_none()
+            && !self.entry.queue_state().was_held_since(self.call.reached_key.at)
     }
 
     /// Returns when the next attempt is due, or `None` if it is due now.
@@ -385,9 +441,7 @@ impl Drop for Contender<'_> {
             queue_state.schedule_retry(pending.sent.at);
         }
         if state.owner.is_worth_resuming() && has_successor {
-            let unknown = Owner::new(state.owner.token);
-            let owner = mem::replace(&mut state.owner, unknown);
-            queue_state.saved = Some(Box::new(WaitState { owner, ..*state }));
+            queue_state.saved = Some(Box::new(WaitState { owner: state.owner.take(), ..*state }));
         } else {
             queue_state.next = None;
         }
@@ -400,15 +454,5 @@ impl Drop for Contender<'_> {
             call.schedule_cleanup(&mut holder);
         }
         call.schedule_cleanup(&mut state.owner);
-    }
-}
-
-/// Runs `future` until `deadline`, and returns `None` on timeout.
-///
-/// This is not an `async fn`, because that would store the future twice.
-fn before<F: Future>(deadline: Option<Instant>, future: F) -> impl Future<Output = Option<F::Output>> {
-    match deadline {
-        Some(deadline) => Either::Left(timeout_at(deadline, future).map(Result::ok)),
-        None => Either::Right(future.map(Some)),
     }
 }

@@ -3,6 +3,7 @@
 //! - [`Call::attempt`] sends one acquire request. The keeper finishes the request if the caller is cancelled.
 //! - [`contender`] implements waiting. Normally only one waiter per key and runtime sends requests to the
 //!   store.
+//! - [`retries`] limits how many waiting calls repeat their requests after a store error.
 //! - [`once`] checks the completion record, and ends a wait as soon as the work is completed.
 //! - [`several`] acquires several keys for one call.
 //! - [`dropped_guards`] waits for the releases that an attempt could overtake.
@@ -17,6 +18,7 @@
 //! - While queued locally, the call has sent nothing, so it just leaves the queue.
 //! - While sleeping, the contender may have an entry in the store's wait queue. The runtime's next waiter
 //!   takes over that entry if its `ttl` and `fenced` options match. Otherwise the keeper removes the entry.
+//! - While waiting for a permit to retry, the contender is cleaned up as if it were sleeping.
 //! - While a request is in flight, the key may still be granted. The next waiter awaits the reply, under the
 //!   same condition. Otherwise the keeper awaits the reply and releases the key, or withdraws a request that the
 //!   store has not sent yet.
@@ -25,7 +27,8 @@
 
 use std::{future::poll_fn, sync::Arc, time::Duration};
 
-use tokio::time::Instant;
+use futures_util::future::{Either, FutureExt};
+use tokio::time::{Instant, timeout_at};
 
 use crate::{
     engine::{
@@ -55,6 +58,7 @@ mod campaign_errors;
 mod contender;
 mod dropped_guards;
 mod once;
+mod retries;
 mod several;
 
 pub(crate) use campaign_errors::CampaignErrors;
@@ -108,10 +112,21 @@ pub(crate) struct Call<'a> {
     pub(crate) campaign_errors: Option<&'a CampaignErrors>,
 }
 
-/// An owner that is never passed to another waiter. Dropping it schedules its cleanup with the keeper.
+/// An owner that belongs to no contender. Dropping it schedules its cleanup with the keeper.
 struct ScopedOwner<'a> {
     call: &'a Call<'a>,
     owner: Owner,
+}
+
+impl<'a> ScopedOwner<'a> {
+    fn new(call: &'a Call<'a>) -> Self {
+        Self { call, owner: call.new_owner() }
+    }
+
+    /// Returns the owner, and leaves its cleanup to the caller.
+    fn into_owner(mut self) -> Owner {
+        self.owner.take()
+    }
 }
 
 impl Drop for ScopedOwner<'_> {
@@ -137,6 +152,10 @@ impl Call<'_> {
             },
             wait => self.wait_until(wait.deadline(self.began)).await,
         };
+        self.guard_or_error(result)
+    }
+
+    fn guard_or_error(&self, result: AttemptResult) -> Result<LockGuard, LockError> {
         result.and_then(|lease| self.guard_for(lease)).map_err(|failure| self.error_for(failure))
     }
 
@@ -162,7 +181,7 @@ impl Call<'_> {
 
     /// Sends one acquire request, and does not join the store's queue.
     async fn acquire_now(&self, request: Request) -> AttemptResult {
-        let mut scoped = ScopedOwner { call: self, owner: self.new_owner() };
+        let mut scoped = ScopedOwner::new(self);
         self.attempt(&mut scoped.owner, request, &self.reached_key).await
     }
 
@@ -176,10 +195,13 @@ impl Call<'_> {
         }
         let deadline = wait.deadline(self.began);
         if self.keeper.wait_queues.find(self.key).is_some() {
-            match self.acquire_now(Request::Plain).await {
-                result if deadline.is_some_and(|deadline| Instant::now() >= deadline) => return result,
+            let mut scoped = ScopedOwner::new(self);
+            match self.attempt(&mut scoped.owner, Request::Plain, &self.reached_key).await {
+                result if has_passed(deadline) => return result,
                 Err(AttemptError::Busy(_)) => {}
-                Err(AttemptError::Failed(error)) if error.is_transient() => {}
+                Err(AttemptError::Failed(error)) if error.is_transient() => {
+                    return self.retry_until(deadline, scoped, error).await;
+                }
                 result => return result,
             }
         }
@@ -421,5 +443,19 @@ impl Call<'_> {
         #[cfg(feature = "testing")]
         manager.test_leases.add(&lease);
         Some(lease)
+    }
+}
+
+fn has_passed(deadline: Option<Instant>) -> bool {
+    deadline.is_some_and(|deadline| Instant::now() >= deadline)
+}
+
+/// Runs `future` until `deadline`, and returns `None` on timeout.
+///
+/// This is not an `async fn`, because that would store the future twice.
+fn before<F: Future>(deadline: Option<Instant>, future: F) -> impl Future<Output = Option<F::Output>> {
+    match deadline {
+        Some(deadline) => Either::Left(timeout_at(deadline, future).map(Result::ok)),
+        None => Either::Right(future.map(Some)),
     }
 }

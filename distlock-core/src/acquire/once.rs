@@ -11,11 +11,12 @@
 //! After its grant, the call reads the record again. If it loses the lease meanwhile, as in a failover, no work has
 //! started, so a call with `wait` starts over.
 
-use std::future::pending;
+use std::{future::pending, pin::pin};
 
+use futures_util::FutureExt;
 use tokio::time::{Instant, timeout};
 
-use super::{AttemptError, Call, Request};
+use super::{AttemptError, Call, Request, ScopedOwner};
 use crate::{
     guard::{
         LockGuard,
@@ -62,11 +63,18 @@ impl Call<'_> {
             && !self.options.fenced
             && self.keeper.wait_queues.find(self.key).is_none()
         {
-            match self.acquire_now(Request::UnlessDone).await.and_then(|lease| self.guard_for(lease)) {
+            let mut scoped = ScopedOwner::new(self);
+            let result = self.attempt(&mut scoped.owner, Request::UnlessDone, &self.reached_key).await;
+            match result.and_then(|lease| self.guard_for(lease)) {
                 Ok(guard) => return Ok(guard.with_combined_once_steps()),
                 Err(AttemptError::NotTried(None)) => {}
                 Err(AttemptError::Busy(_)) if wait != Wait::No => {}
-                Err(AttemptError::Failed(error)) if wait != Wait::No && error.is_transient() => {}
+                Err(AttemptError::Failed(error)) if wait != Wait::No && error.is_transient() => {
+                    let retrying = self.retry_until(wait.deadline(self.began), scoped, error);
+                    // Boxed so that this rare path does not enlarge the future of every call.
+                    let retrying = Box::pin(retrying.map(|result| self.guard_or_error(result)));
+                    return self.unless_completed(retrying).await;
+                }
                 Err(failure) => return Err(self.error_for(failure)),
             }
         } else {
@@ -76,15 +84,25 @@ impl Call<'_> {
         if wait == Wait::No {
             return self.acquire(wait).await;
         }
+        self.unless_completed(pin!(self.acquire(wait))).await
+    }
+
+    /// Runs an acquire with `wait`, and cancels it if a completion record shows up.
+    ///
+    /// `acquiring` is a pointer, because this function's future would otherwise store it twice.
+    async fn unless_completed(
+        &self,
+        acquiring: impl Future<Output = Result<LockGuard, LockError>> + Unpin,
+    ) -> Result<LockGuard, LockError> {
         let acquired = tokio::select! {
             // The acquire goes first, because it joins the queue that the other branch listens to.
             biased;
-            acquired = self.acquire(wait) => acquired,
+            acquired = acquiring => acquired,
             done = self.wait_for_completion() => return Err(already_done(self.key, done)),
         };
         if let Err(LockError::Busy { .. }) = acquired {
             // The notification may have been lost, and older versions send none.
-            fail_if_done(store, self.key).await?;
+            fail_if_done(&*self.keeper.manager.store, self.key).await?;
         }
         acquired
     }

@@ -10,10 +10,16 @@
 //! After its wait, the call continues with the keys that follow the busy key. So a busy key only repeats the requests
 //! of one group, however large the set is.
 
-use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
+use std::ops::Range;
+
+use futures_util::{
+    FutureExt, StreamExt,
+    future::{Either, join_all},
+    stream::FuturesUnordered,
+};
 use tokio::time::Instant;
 
-use super::{Call, LATE_GRANT_RETRY_WINDOW};
+use super::{Call, LATE_GRANT_RETRY_WINDOW, ScopedOwner, has_passed};
 use crate::{
     guard::LockGuard,
     types::{
@@ -76,15 +82,26 @@ impl Call<'_> {
         // The last key is granted last, so `max_hold` and `renew = false` apply only to its lease and are
         // timed from its grant.
         let lower = &Options { renew: true, max_hold: None, ..*self.options };
-        let acquire = |at: usize, wait| async move {
+        let call_for = |at: usize| {
             let options = if at + 1 == keys.len() { self.options } else { lower };
-            Call { key: &keys[at], options, reached_key: Moment::now(), ..*self }.acquire(wait).await
+            Call { key: &keys[at], options, reached_key: Moment::now(), ..*self }
         };
-        let wait = self.options.wait;
+        let deadline = self.options.wait.deadline(self.began);
+        // The latest transient store error, and the group in which it has occurred.
+        let mut failed: Option<(StoreError, Range<usize>)> = None;
         while held.len() < keys.len() {
             let group = held.len()..keys.len().min(held.len() + GROUP_LEN);
+            let request = |at| {
+                let error = failed.as_ref().filter(|(_, group)| group.contains(&at)).map(|(error, _)| error);
+                async move {
+                    match error {
+                        None => call_for(at).acquire(Wait::No).await,
+                        Some(error) => Box::pin(call_for(at).request_again(error, deadline)).await,
+                    }
+                }
+            };
             let mut first_error = None;
-            for result in join_all(group.map(|at| acquire(at, Wait::No))).await {
+            for result in join_all(group.clone().map(request)).await {
                 match result {
                     Ok(guard) if first_error.is_none() => held.push(guard),
                     Ok(guard) => guard.release_all_in_background(),
@@ -92,14 +109,23 @@ impl Call<'_> {
                 }
             }
             let Some(first_error) = first_error else { continue };
-            if wait.deadline(self.began).is_some_and(|end| Instant::now() >= end) {
+            if has_passed(deadline) {
                 return Err(first_error);
             }
+            let call = call_for(held.len());
+            let waiting = match first_error {
+                LockError::Store { source, .. } if source.is_transient() => {
+                    failed = Some((source.clone(), group));
+                    let retrying = call.retry_until(deadline, ScopedOwner::new(&call), source);
+                    Either::Left(Box::pin(retrying).map(|result| call.guard_or_error(result)))
+                }
+                _ => Either::Right(call.acquire(self.options.wait)),
+            };
             let mut losses: FuturesUnordered<_> = held.iter().map(LockGuard::lost).collect();
             let guard = tokio::select! {
                 biased;
                 Some(_) = losses.next() => return Ok(false),
-                guard = acquire(held.len(), wait) => guard?,
+                guard = waiting => guard?,
             };
             drop(losses);
             held.push(guard);
@@ -110,6 +136,20 @@ impl Call<'_> {
             }
         }
         Ok(true)
+    }
+
+    /// Repeats the request for one key of a group that has failed with `error`, as soon as there is a permit to retry.
+    async fn request_again(
+        mut self,
+        error: &StoreError,
+        deadline: Option<Instant>,
+    ) -> Result<LockGuard, LockError> {
+        let Some(permit) = self.wait_for_retry_permit(deadline).await else {
+            return Err(error.clone().for_key(self.key.name()));
+        };
+        // The lease is timed from here.
+        self.reached_key = Moment::now();
+        permit.hold_during(self.acquire(Wait::No)).await
     }
 }
 

@@ -431,6 +431,11 @@ impl QueueState {
         self.busy.as_ref().is_some_and(|(_, at)| *at >= instant)
     }
 
+    /// Whether a local task holds the key, or a busy reply has arrived since `instant`.
+    pub(crate) fn was_held_since(&self, instant: Instant) -> bool {
+        self.held_here || self.was_busy_since(instant)
+    }
+
     /// Whether readers held the key at the latest busy reply.
     pub(crate) fn is_held_by_readers(&self) -> bool {
         let holder = self.busy.as_ref().and_then(|(seen, _)| seen.holder.as_ref());

@@ -53,6 +53,23 @@ async fn calls_fail_while_the_server_is_paused_and_work_afterwards(store: Fixtur
     other.lock("held").run(async {}).await.unwrap();
 }
 
+on_every_store!(a_waiting_once_call_whose_first_request_times_out_runs_its_work_once, except memory);
+async fn a_waiting_once_call_whose_first_request_times_out_runs_its_work_once(store: Fixture) {
+    let (locks, other) = (impatient_manager(&store).await, store.manager("other").await);
+    store.pause();
+    let call = tokio::spawn(locks.lock("k").once(LONG).wait(TIMEOUT).acquire());
+    // This request is sent later, so it times out later too.
+    tokio::task::yield_now().await;
+    locks.inspect("k").await.unwrap_err();
+
+    store.resume();
+    let guard = call.await.unwrap().unwrap();
+    assert!(matches!(other.lock("k").acquire().await, Err(LockError::Busy { .. })));
+    guard.release().await.unwrap();
+    assert!(matches!(other.lock("k").once(LONG).acquire().await, Err(LockError::AlreadyDone { .. })));
+    other.lock("k").wait(TIMEOUT).run(async {}).await.unwrap();
+}
+
 on_every_store!(a_function_is_cancelled_when_its_lease_expires_during_an_outage, except memory);
 async fn a_function_is_cancelled_when_its_lease_expires_during_an_outage(store: Fixture) {
     let (one, two) = store.two_managers().await;

@@ -32,6 +32,7 @@ mod order;
 mod outages;
 mod passed_over;
 mod permits;
+mod retries;
 mod round_trips;
 mod script;
 mod several_keys;

@@ -3,7 +3,7 @@
 //!
 //! - [`renewals`] has the renewal schedule and the renewal task.
 //! - [`cleanup`] has the queue of pending releases and the cleanup task.
-//! - [`retries`] limits how many failed releases are retried at a time.
+//! - [`retries`] limits how many failed releases and acquires are retried at a time.
 //! - [`overdue`] has the task that takes over releases from a stalled runtime.
 //!
 //! # How it works
@@ -91,7 +91,7 @@ pub(crate) struct KeeperState {
     wake_watcher: Option<mpsc::Sender<()>>,
     /// Counts accepted cleanups until their owners are released.
     unreleased: Count,
-    retries: retries::Retries,
+    pub(crate) retries: retries::Retries,
     /// Set when the cleanup task has ended. It is safe to add to a list if this is unset while that list is
     /// locked.
     is_stopped: AtomicBool,

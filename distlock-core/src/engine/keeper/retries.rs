@@ -1,4 +1,5 @@
-//! Limits how many failed releases are retried at a time, and decides when a shutdown stops waiting for them.
+//! Limits how many failed releases and acquires are retried at a time, and decides when a shutdown stops waiting for
+//! the releases.
 //!
 //! Each call that times out leaves an owner to release, so a silent store builds a queue that takes many TTLs to time out.
 
@@ -16,8 +17,13 @@ const MAX_HOLDERS_IN_FLIGHT: usize = 128;
 /// The limit for waiters, and for owners whose acquire got no response.
 const MAX_OTHERS_IN_FLIGHT: usize = 16;
 
+/// The limit for the acquires that calls with `wait` repeat after a store error. A backlog drains at this many calls per
+/// round trip, and a healthy server responds to that many well within the response timeout.
+const MAX_ACQUIRES_IN_FLIGHT: usize = 512;
+
 /// One keeper's permits. Keepers do not share them, because a stalled runtime would never return its permits.
-pub(super) struct Retries {
+pub(crate) struct Retries {
+    acquires: Semaphore,
     holders: Semaphore,
     others: Semaphore,
     in_shutdown: Mutex<Streak>,
@@ -37,6 +43,7 @@ enum Streak {
 impl Retries {
     pub(super) fn new() -> Self {
         Self {
+            acquires: Semaphore::new(MAX_ACQUIRES_IN_FLIGHT),
             holders: Semaphore::new(MAX_HOLDERS_IN_FLIGHT),
             others: Semaphore::new(MAX_OTHERS_IN_FLIGHT),
             in_shutdown: Mutex::new(Streak::None),
@@ -48,6 +55,11 @@ impl Retries {
     pub(super) async fn permit(&self, has_key: bool) -> Option<SemaphorePermit<'_>> {
         let permits = if has_key { &self.holders } else { &self.others };
         permits.acquire().await.ok()
+    }
+
+    /// Waits for a call's turn to repeat its acquire. This also returns `Some`.
+    pub(crate) async fn permit_for_acquire(&self) -> Option<SemaphorePermit<'_>> {
+        self.acquires.acquire().await.ok()
     }
 
     /// Records the result of a release that was sent at `sent`, and has finished during the shutdown.

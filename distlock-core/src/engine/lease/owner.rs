@@ -281,6 +281,11 @@ impl Owner {
         self.is_known() && !self.state.has_key() && !is_poisoned
     }
 
+    /// Moves the owner out, and leaves one that needs no cleanup.
+    pub(crate) fn take(&mut self) -> Self {
+        std::mem::replace(self, Self::new(self.token))
+    }
+
     /// Moves the owner's state into a [`Cleanup`], and resets the owner.
     pub(crate) fn leave(&mut self, key: &Key, ttl: Duration) -> Cleanup {
         let sent = self.pending.take().and_then(|PendingAcquire { command, .. }| {

@@ -1,0 +1,5 @@
+//! How calls with `wait` repeat their acquires after a store error. All tests use the paused clock.
+
+mod limit;
+mod once_owner;
+mod scripted_store;
