@@ -15,6 +15,7 @@ mod file;
 mod postgres;
 mod redis;
 mod releases;
+mod waiting_calls;
 
 const SECOND: Duration = Duration::from_secs(1);
 const DEFAULT_TTL: Duration = Duration::from_secs(30);
