@@ -105,6 +105,11 @@ pub(crate) enum Denial {
 /// - Errors from Redis Cluster or a Sentinel deployment are retried for 3 minutes.
 /// - Errors caused by a `failover_delay` or `restart_delay` are retried until the delay has elapsed.
 ///
+/// To keep retries from overloading the store, a manager has at most 512 of them in flight on each tokio runtime. A
+/// retry stops counting after 250 ms without a response. The other calls wait for their turn for up to one TTL, so a
+/// call can give up that much later, but still within its `wait`. The limit does not apply to a call's first attempt,
+/// or to a call that is waiting for a busy key.
+///
 /// # Examples
 /// ```
 /// # extern crate distlock_core as distlock;
@@ -141,6 +146,9 @@ pub enum StoreErrorKind {
     ///
     /// Usually the server or the network is overloaded or stalled. Retry later. If responses are regularly
     /// slow, raise the [`response_timeout`](crate::LockManagerBuilder::response_timeout).
+    ///
+    /// The client can be overloaded too, for example by a batch that starts tens of thousands of calls together. Limit
+    /// the calls in progress, as "Choosing the settings" in `distlock::guide::using` describes.
     ///
     /// On Redis, run `SLOWLOG GET` to find slow commands, such as long scripts or `KEYS`. A TLS client that
     /// connects to a non-TLS port may also get no response at all. On PostgreSQL, look for a slow disk, a
