@@ -273,7 +273,9 @@ impl<'a> Contender<'a> {
             result = match latest_error {
                 Some(error) if self.retry_needs_permit() => {
                     // Both futures are boxed to keep this one small for a key that is only busy.
-                    let Some(permit) = Box::pin(call.wait_for_retry_permit(deadline)).await else {
+                    let permit = Box::pin(call.wait_for_retry_permit(deadline)).await;
+                    // A request that is cancelled at once would only leave an owner to release.
+                    let Some(permit) = permit.filter(|_| !has_passed(deadline)) else {
                         return Some(Err(error.clone().into()));
                     };
                     before(deadline, Box::pin(permit.hold_during(self.attempt()))).await
@@ -299,11 +301,13 @@ impl<'a> Contender<'a> {
 
     /// Whether a call that has had a store error must wait for a [permit](super::retries) before its next attempt.
     ///
-    /// A call that has seen its key held has a position to keep, and hand-overs to accept. A request that the previous
-    /// contender has left in flight adds no load.
+    /// A call that has seen its key held has a position to keep, and hand-overs to accept. So has a call that has inherited
+    /// a position. A request that the previous contender has left in flight adds no load.
     fn retry_needs_permit(&self) -> bool {
-        self.state.owner.pending.is_none()
-            && !self.entry.queue_state().was_held_since(self.call.reached_key.at)
+        let queue_state = self.entry.queue_state();
+        let has_position = self.is_queued() && queue_state.was_queued;
+        let is_waiting_for_holder = has_position || queue_state.was_held_since(self.call.reached_key.at);
+        !is_waiting_for_holder && self.state.owner.pending.is_none()
     }
 
     /// Returns when the next attempt is due, or `None` if it is due now.

@@ -11,7 +11,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::{Call, before, has_passed};
+use super::{Call, before};
 
 /// How long a retry keeps its permit without a reply. One hung shard must not block the retries for the others.
 const MAX_PERMIT_TIME: Duration = Duration::from_millis(250);
@@ -20,7 +20,7 @@ const MAX_PERMIT_TIME: Duration = Duration::from_millis(250);
 pub(super) struct RetryPermit<'a>(Option<SemaphorePermit<'a>>);
 
 impl<'a> Call<'a> {
-    /// Waits until the call may retry. Returns `None` if the deadline passes first.
+    /// Waits until the call may retry. Returns `None` if no permit is free by the deadline.
     ///
     /// After one TTL, the call continues without a permit, because the permits may be in futures that nobody polls. A
     /// shorter limit would let a large backlog retry all at once. A drain also ends the wait, and the attempt then decides
@@ -33,8 +33,7 @@ impl<'a> Call<'a> {
             permit = before(deadline, permit) => permit?.ok().flatten(),
             () = self.keeper.draining.cancelled() => None,
         };
-        // Even with a free permit, a request that is cancelled at once would only leave an owner to release.
-        (!has_passed(deadline)).then_some(RetryPermit(permit))
+        Some(RetryPermit(permit))
     }
 }
 

@@ -10,8 +10,6 @@
 //! After its wait, the call continues with the keys that follow the busy key. So a busy key only repeats the requests
 //! of one group, however large the set is.
 
-use std::ops::Range;
-
 use futures_util::{
     FutureExt, StreamExt,
     future::{Either, join_all},
@@ -87,21 +85,20 @@ impl Call<'_> {
             Call { key: &keys[at], options, reached_key: Moment::now(), ..*self }
         };
         let deadline = self.options.wait.deadline(self.began);
-        // The latest transient store error, and the group in which it has occurred.
-        let mut failed: Option<(StoreError, Range<usize>)> = None;
+        // After a transient store error, each request needs a permit to retry. If the keys of later groups needed none, the
+        // last key could be granted long before the others.
+        let mut latest_error: Option<StoreError> = None;
         while held.len() < keys.len() {
             let group = held.len()..keys.len().min(held.len() + GROUP_LEN);
-            let request = |at| {
-                let error = failed.as_ref().filter(|(_, group)| group.contains(&at)).map(|(error, _)| error);
-                async move {
-                    match error {
-                        None => call_for(at).acquire(Wait::No).await,
-                        Some(error) => Box::pin(call_for(at).request_again(error, deadline)).await,
-                    }
+            let error = latest_error.as_ref();
+            let request = |at| async move {
+                match error {
+                    None => call_for(at).acquire(Wait::No).await,
+                    Some(error) => Box::pin(call_for(at).request_after(error, deadline)).await,
                 }
             };
             let mut first_error = None;
-            for result in join_all(group.clone().map(request)).await {
+            for result in join_all(group.map(request)).await {
                 match result {
                     Ok(guard) if first_error.is_none() => held.push(guard),
                     Ok(guard) => guard.release_all_in_background(),
@@ -115,7 +112,7 @@ impl Call<'_> {
             let call = call_for(held.len());
             let waiting = match first_error {
                 LockError::Store { source, .. } if source.is_transient() => {
-                    failed = Some((source.clone(), group));
+                    latest_error = Some(source.clone());
                     let retrying = call.retry_until(deadline, ScopedOwner::new(&call), source);
                     Either::Left(Box::pin(retrying).map(|result| call.guard_or_error(result)))
                 }
@@ -138,8 +135,8 @@ impl Call<'_> {
         Ok(true)
     }
 
-    /// Repeats the request for one key of a group that has failed with `error`, as soon as there is a permit to retry.
-    async fn request_again(
+    /// Requests one key of a group after an `error`, as soon as there is a permit to retry.
+    async fn request_after(
         mut self,
         error: &StoreError,
         deadline: Option<Instant>,

@@ -106,9 +106,9 @@ pub(crate) enum Denial {
 /// - Errors caused by a `failover_delay` or `restart_delay` are retried until the delay has elapsed.
 ///
 /// To keep retries from overloading the store, a manager has at most 512 of them in flight on each tokio runtime. A
-/// retry stops counting after 250 ms without a response. The other calls wait for their turn for up to one TTL, so a
-/// call can give up that much later, but still within its `wait`. The limit does not apply to a call's first attempt,
-/// or to a call that is waiting for a busy key.
+/// retry stops counting after 250 ms without a response. The other calls wait for their turn, and retry
+/// anyway after one TTL. A call can therefore give up one TTL later than stated above, but still within its `wait`.
+/// The limit does not apply to a call's first attempt, or to a call that is waiting for a busy key.
 ///
 /// # Examples
 /// ```

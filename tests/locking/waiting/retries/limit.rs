@@ -109,6 +109,30 @@ async fn a_call_whose_request_has_failed_after_the_deadline_sends_no_retry() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_set_of_keys_that_has_had_an_error_is_completed_after_the_deadline_if_permits_are_free() {
+    let store =
+        ScriptedStore::new(
+            |key, earlier| if key == "000" { first_request_fails(key, earlier) } else { Outcome::Reply },
+        );
+    let keys = (0..640).map(|number| format!("{number:03}"));
+    assert!(store.manager().lock_all(keys).wait(5 * ROUND_TRIP).acquire().await.unwrap().is_held());
+}
+
+/// `max_hold` is timed from the last key's grant, and that key is not in the group that has failed.
+#[tokio::test(start_paused = true)]
+async fn the_wait_for_permits_does_not_count_towards_the_max_hold_of_a_set_of_keys() {
+    let store =
+        ScriptedStore::new(
+            |key, earlier| if key == "64" { Outcome::Reply } else { first_request_fails(key, earlier) },
+        );
+    let locks = store.manager();
+    let _hung = hold_all_permits(&locks).await;
+    let request = locks.lock_all((0..65).map(|number| format!("{number:02}"))).ttl(5 * SECOND);
+    let guard = request.max_hold(8 * SECOND).wait_forever().acquire().await.unwrap();
+    guard.run(sleep(7 * SECOND)).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_wait_for_a_permit_ends_after_one_ttl_with_a_retry() {
     let locks = ScriptedStore::new(first_request_fails).manager();
     let _hung = hold_all_permits(&locks).await;
