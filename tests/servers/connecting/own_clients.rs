@@ -5,10 +5,10 @@ use std::time::Duration;
 use distlock::{LockError, LockManager, LockManagerBuilder};
 use redis::{Client, aio::ConnectionManager, cluster::ClusterClient};
 use test_support::{RedisCluster, RedisServer, eventually, in_time};
-use tokio::task::spawn_blocking;
+use tokio::task::{JoinSet, spawn_blocking};
 
 use super::{SOON, key_is_handed_over};
-use crate::long_timeouts;
+use crate::{dropped_guards::assert_background_releases_stay_ahead, long_timeouts};
 
 fn client(server: &RedisServer) -> Client {
     Client::open(server.url()).unwrap()
@@ -52,6 +52,21 @@ async fn a_connection_has_the_settings_of_the_builder() {
     settings_are_used(&server, LockManager::builder().connection(connection)).await;
     let connection = managed(&server).await;
     settings_are_used(&server, LockManager::builder().connection(connection)).await;
+}
+
+/// redis-rs only queues 50 commands by default, so with more tasks, one poll does not always send a release.
+#[tokio::test]
+async fn no_call_overtakes_the_background_release_before_it_on_a_crowded_connection() {
+    let server = RedisServer::start();
+    let builders = [
+        LockManager::builder().connection(multiplexed(&server).await),
+        LockManager::builder().connection(managed(&server).await),
+    ];
+    for (number, builder) in builders.into_iter().enumerate() {
+        let locks = builder.connect().await.unwrap();
+        let task = |task| assert_background_releases_stay_ahead(locks.lock(format!("{number}:{task}")));
+        (0..200).map(task).collect::<JoinSet<_>>().join_all().await;
+    }
 }
 
 #[tokio::test]

@@ -422,6 +422,7 @@ impl<C: Connector> Store for RedisStore<C> {
             clock_fences: true,
             grant_delay: self.inner.settings.common.grant_delay,
             local_hand_over_needs_queue: true,
+            may_send_late: !is_managed,
         }
     }
 
