@@ -98,11 +98,13 @@ impl LockManager {
     /// | A second `?` | `?namespace=shop?ttl=10s` | `%3F` |
     /// | Parameters without a `?` | `file:///srv/locks&ttl=10s` | `%26` for `&` |
     /// | Another separator than `&` after the namespace | `?namespace=shop;ttl=10s` | `%3D` for `=` |
+    /// | A separator that is escaped for a shell or for JSON | `?namespace=shop\&ttl=10s`, `?namespace=shop\u0026ttl=10s` | `%5C` for `\` |
     /// | Quotes around the URL or the namespace | `?namespace="shop"` | `%22`, `%27` |
     /// | Whitespace around the namespace, or between a directory and its `?` | `?namespace=shop`, with a Windows line ending | `%0D`, `%0A`, `%20` |
     ///
     /// Other whitespace around the URL is ignored. A path can contain `#`, as in `/srv/c#/locks` or
-    /// `/builds/job #12/locks`, and so can a PostgreSQL password. A Redis URL always needs `%23`.
+    /// `/builds/job #12/locks`, and so can a PostgreSQL password. A Redis URL always needs `%23`. Windows paths and
+    /// passwords can contain backslashes.
     ///
     /// # Errors
     /// - [`LockError::Config`] if the URL is invalid. The message never shows the password.

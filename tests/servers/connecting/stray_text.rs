@@ -52,6 +52,19 @@ fn every_store_rejects_stray_text_with_its_cause_and_its_encoding() {
         ("&ttl=10s", "start with `&`", "%26"),
         ("&ttl=10s?namespace=shop", "start with `&`", "%26"),
         ("?namespace=shop;ttl=10s", "another parameter", "%3D"),
+        (r"?namespace=shop\&ttl=20s", "a shell", "%5C"),
+        (r"?namespace=shop\&", "a shell", "%5C"),
+        (r"?owner=web\&namespace=shop", "a shell", "%5C"),
+        (r"?namespace\=shop\&ttl\=20s", "a shell", "%5C"),
+        (r"?namespace=shop\u0026ttl=20s", "a JSON parser", "%5C"),
+        (r"?namespace=shop\u0026", "a JSON parser", "%5C"),
+        (r"?namespace\u003dshop\u0026ttl\u003d20s", "a JSON parser", "%5C"),
+        (r"?owner=web\u0026namespace=shop", "a JSON parser", "%5C"),
+        (r"?schema=public\u0026namespace=shop", "a JSON parser", "%5C"),
+        (r"?application_name=web\u0026namespace=shop", "a JSON parser", "%5C"),
+        (r"?password=hunter2\u0026namespace=shop", "a JSON parser", "%5C"),
+        (r"?pass=hunter2\u0026db=2", "a JSON parser", "%5C"),
+        (r"\?namespace=shop", "a shell", "%5C"),
         ("?namespace=shop\r", "Windows line endings", "%0D"),
         ("?namespace=shop\r&ttl=10s", "Windows line endings", "%0D"),
         ("?namespace=shop\n", "a line break", "%0A"),
@@ -94,6 +107,21 @@ fn a_password_is_not_checked_for_stray_text() {
         "postgres://db.test/shop?password=a #b?c=d",
         "redis://:a&ttl=b@redis.test",
         "redis://redis.test?pass=a?b=c",
+        r"postgres://app:a\&b\u0026ttl=c@db.test/shop",
+        r"postgres://db.test/shop?password=a\&namespace=shop",
+        r"redis://redis.test?pass=a\u0026b=c\u0026",
+    ] {
+        LockManager::builder().url(url).build().unwrap_or_else(|error| panic!("{url}: {error}"));
+    }
+}
+
+#[test]
+fn a_backslash_that_escapes_no_separator_is_accepted() {
+    for url in [
+        r"file:///C:\locks\?namespace=shop&ttl=10s",
+        r"file:///C:\Users\u0026\locks?namespace=shop",
+        r"postgres://db.test/shop?application_name=C:\Users\u0026\shop.exe&namespace=shop",
+        r"memory://?owner=DOMAIN\web&namespace=shop\eu",
     ] {
         LockManager::builder().url(url).build().unwrap_or_else(|error| panic!("{url}: {error}"));
     }
@@ -127,9 +155,13 @@ async fn an_encoded_character_is_part_of_the_namespace_on_every_store() {
     let (directory, redis, postgres) = (TempDir::new(), RedisServer::start(), PostgresServer::start());
     let builder = |url: String| LockManager::builder().url(url).connect_timeout(SOON).response_timeout(SOON);
     for url in [directory.lock_url(), redis.url(), postgres.url()] {
-        for (written, namespace) in
-            [("shop %23 prod", "shop # prod"), ("shop%3Fttl=10s", "shop?ttl=10s"), ("shop%0D", "shop\r")]
-        {
+        for (written, namespace) in [
+            ("shop %23 prod", "shop # prod"),
+            ("shop%3Fttl=10s", "shop?ttl=10s"),
+            ("shop%0D", "shop\r"),
+            ("shop%5C&ttl=20s", r"shop\"),
+            ("shop%5Cu0026ttl=20s", r"shop\u0026ttl=20s"),
+        ] {
             let by_builder = builder(url.clone()).namespace(namespace).connect().await.unwrap();
             let by_url = builder(format!("{url}?namespace={written}")).connect().await.unwrap();
             let _held = by_builder.lock("job").acquire().await.unwrap();

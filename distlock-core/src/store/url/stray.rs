@@ -1,7 +1,7 @@
 //! Rejects stray text in a URL, such as a comment from an env file.
 //!
-//! A shell removes comments and quotes, but systemd and Docker keep some of them. Two processes that read the same
-//! file could therefore use different namespaces or directories, and both hold a lock.
+//! A shell removes comments, quotes and backslashes, but systemd and Docker keep some of them. Two processes that read
+//! the same file could therefore use different namespaces or directories, and both hold a lock.
 //!
 //! The text is rejected instead of removed, because running processes may hold locks under a name that includes
 //! it. All checks see the URL before it is decoded, so percent-encoding marks a character as intended.
@@ -17,6 +17,9 @@ const COMMENT: &str = "the URL contains a comment (whitespace and `#`), which so
 const SECOND_QUESTION_MARK: &str =
     "the URL has a second `?`; separate parameters with `&`, or write `?` as `%3F` in a value or a password";
 
+/// How some JSON encoders write `&`.
+const JSON_AMPERSAND: &str = r"\u0026";
+
 /// Splits the part of a URL after its scheme and credentials into the location and the query string.
 ///
 /// # Errors
@@ -25,6 +28,7 @@ pub(in crate::store) fn split_query(rest: &str) -> Result<(&str, &str), String> 
     let (location, parameters) = rest.split_once('?').unwrap_or((rest, ""));
     check_location(location)?;
     query::pairs(parameters).try_for_each(|(name, value)| check_parameter(name, value))?;
+    check_escapes(location, parameters)?;
     Ok((location, parameters))
 }
 
@@ -73,6 +77,44 @@ fn check_parameter(name: &str, value: &str) -> Result<(), String> {
         return Err(SECOND_QUESTION_MARK.to_owned());
     }
     if name == "namespace" { check_namespace(value) } else { Ok(()) }
+}
+
+/// Fails if a separator still has the escape that a shell or a JSON parser would have removed.
+fn check_escapes(location: &str, parameters: &str) -> Result<(), String> {
+    // A Windows path can end with a backslash.
+    let is_only_backslash_last = location.strip_suffix('\\').is_some_and(|rest| !rest.contains('\\'));
+    if is_only_backslash_last && !parameters.is_empty() && !cfg!(windows) {
+        return Err(escaped_separator(r"\?", "a shell", '?'));
+    }
+    let (before_last_ampersand, _) = parameters.rsplit_once('&').unwrap_or_default();
+    // A password can end with a backslash, and a wrong one cannot select other locks.
+    let has_backslash = |(name, value): (&str, &str)| value.ends_with('\\') && !PASSWORDS.contains(&name);
+    if query::pairs(before_last_ampersand).any(has_backslash) {
+        return Err(escaped_separator(r"\&", "a shell", '&'));
+    }
+    if query::pairs(parameters).any(|(name, value)| has_json_ampersand(name, value)) {
+        return Err(escaped_separator(JSON_AMPERSAND, "a JSON parser", '&'));
+    }
+    Ok(())
+}
+
+/// Returns whether a parameter has a [`JSON_AMPERSAND`] that is not just part of a password or a Windows path.
+fn has_json_ampersand(name: &str, value: &str) -> bool {
+    // The shortest name is `db`.
+    let starts_parameter = |text: &str| {
+        text.split_once('=').is_some_and(|(name, _)| name.len() >= 2 && !name.contains(['/', '\\']))
+    };
+    let is_separator = |after: &str| {
+        name == "namespace" || starts_parameter(after) || (after.is_empty() && !PASSWORDS.contains(&name))
+    };
+    name.contains(JSON_AMPERSAND) || value.split(JSON_AMPERSAND).skip(1).any(is_separator)
+}
+
+fn escaped_separator(escaped: &str, reader: &str, separator: char) -> String {
+    format!(
+        "the URL contains `{escaped}`, an escaped `{separator}` that {reader} decodes but other readers keep; write a \
+         plain `{separator}`, or write the backslash as `%5C` if it is intended"
+    )
 }
 
 /// Any string is a valid namespace, so no later step would notice a mistake.
