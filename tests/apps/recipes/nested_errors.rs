@@ -74,21 +74,31 @@ async fn pay_with_both_locks(shop: Arc<Shop>) -> Result<(), LockError> {
     Ok(())
 }
 
+/// `respond` rejects a second attribute, so both its error and the manual lead to this handler.
+#[distributed_lock(keys = ["order", "account"], detach, max_hold = "1m", respond, locks = shop.locks)]
+async fn pay_and_respond(shop: Arc<Shop>) -> StatusCode {
+    shop.charge().await;
+    shop.credit_unlocked();
+    StatusCode::OK
+}
+
 /// When a payment takes the account's lock.
 #[derive(Debug, Clone, Copy)]
 enum AccountLock {
     AfterTheCharge,
     BeforeTheCharge,
+    WithTheOrderAndRespond,
 }
 
-use AccountLock::{AfterTheCharge, BeforeTheCharge};
+use AccountLock::{AfterTheCharge, BeforeTheCharge, WithTheOrderAndRespond};
 
 async fn pay(shop: Arc<Shop>, lock: AccountLock) -> StatusCode {
-    let result = match lock {
-        AfterTheCharge => pay_with_a_late_lock(shop).await,
-        BeforeTheCharge => pay_with_both_locks(shop).await,
+    let response = match lock {
+        AfterTheCharge => pay_with_a_late_lock(shop).await.into_response(),
+        BeforeTheCharge => pay_with_both_locks(shop).await.into_response(),
+        WithTheOrderAndRespond => pay_and_respond(shop).await.into_response(),
     };
-    result.into_response().status()
+    response.status()
 }
 
 /// Sends a request while the account is busy, and retries it once the account is free.
@@ -104,7 +114,7 @@ async fn a_retry_after_409_charges_again_unless_both_locks_come_first() {
     let (redis, postgres, directory) = (RedisServer::start(), PostgresServer::start(), TempDir::new());
     for url in [redis.url(), postgres.url(), directory.lock_url()] {
         for framework in Framework::BOTH {
-            for (lock, charges) in [(AfterTheCharge, 2), (BeforeTheCharge, 1)] {
+            for (lock, charges) in [(AfterTheCharge, 2), (BeforeTheCharge, 1), (WithTheOrderAndRespond, 1)] {
                 let shop = Shop::connect(&url).await;
                 let served = Arc::clone(&shop);
                 let server = framework.serve(move |_| pay(Arc::clone(&served), lock));
@@ -117,7 +127,7 @@ async fn a_retry_after_409_charges_again_unless_both_locks_come_first() {
 
 #[tokio::test]
 async fn the_idempotency_layer_does_not_prevent_that_second_charge() {
-    for (lock, charges) in [(AfterTheCharge, 2), (BeforeTheCharge, 1)] {
+    for (lock, charges) in [(AfterTheCharge, 2), (BeforeTheCharge, 1), (WithTheOrderAndRespond, 1)] {
         let redis = RedisServer::start();
         let shop = Shop::connect(&redis.url()).await;
         let served = Arc::clone(&shop);
@@ -138,8 +148,11 @@ async fn the_idempotency_layer_does_not_prevent_that_second_charge() {
 
 #[tokio::test]
 async fn an_outage_during_the_charge_gives_503_unless_both_locks_come_first() {
-    let outcomes =
-        [(AfterTheCharge, StatusCode::SERVICE_UNAVAILABLE, 0), (BeforeTheCharge, StatusCode::OK, 1)];
+    let outcomes = [
+        (AfterTheCharge, StatusCode::SERVICE_UNAVAILABLE, 0),
+        (BeforeTheCharge, StatusCode::OK, 1),
+        (WithTheOrderAndRespond, StatusCode::OK, 1),
+    ];
     for framework in Framework::BOTH {
         for (lock, status, credits) in outcomes {
             let (mut redis, mut postgres) = (RedisServer::start(), PostgresServer::start());
