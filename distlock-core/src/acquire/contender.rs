@@ -10,7 +10,7 @@ use std::{
 
 use tokio::time::{Instant, sleep_until};
 
-use super::{AttemptError, AttemptResult, Call, Request, ScopedOwner, before, has_passed};
+use super::{AttemptError, AttemptResult, Call, FailedRequest, Request, ScopedOwner, before, has_passed};
 use crate::{
     engine::{
         admission::Position,
@@ -55,15 +55,14 @@ impl Call<'_> {
         contending.await
     }
 
-    /// Like [`wait_until`](Self::wait_until), for a call whose request with `owner` has failed with a transient `error`.
+    /// Like [`wait_until`](Self::wait_until), for a call whose request has already failed.
     ///
     /// The store may have granted that request, so the call keeps the owner. With a new one, it would wait for the
     /// release of its own grant. [`attempt`](Self::attempt) has already replaced an owner that must not be reused.
     pub(super) async fn retry_until(
         &self,
         deadline: Option<Instant>,
-        owner: ScopedOwner<'_>,
-        error: StoreError,
+        FailedRequest { owner, error }: FailedRequest<'_>,
     ) -> AttemptResult {
         let _waiting = GaugeGuard::new(Gauge::WaitingCalls, self.key.template());
         if let Some(queue) = self.keeper.wait_queues.join(self.key) {

@@ -135,6 +135,13 @@ impl Drop for ScopedOwner<'_> {
     }
 }
 
+/// A request that has failed with a transient error before its call began to wait.
+struct FailedRequest<'a> {
+    /// The store may have granted the key to this owner.
+    owner: ScopedOwner<'a>,
+    error: StoreError,
+}
+
 impl Call<'_> {
     /// Acquires the key, waiting as long as `wait` allows.
     pub(crate) async fn acquire(&self, wait: Wait) -> Result<LockGuard, LockError> {
@@ -185,6 +192,20 @@ impl Call<'_> {
         self.attempt(&mut scoped.owner, request, &self.reached_key).await
     }
 
+    /// Like [`acquire_now`](Self::acquire_now), but returns `Err` if the call should [retry](Self::retry_until) the request.
+    async fn acquire_before_waiting(
+        &self,
+        request: Request,
+    ) -> Result<AttemptResult, Box<FailedRequest<'_>>> {
+        let mut scoped = ScopedOwner::new(self);
+        match self.attempt(&mut scoped.owner, request, &self.reached_key).await {
+            Err(AttemptError::Failed(error)) if error.is_transient() && self.options.wait != Wait::No => {
+                Err(Box::new(FailedRequest { owner: scoped, error }))
+            }
+            result => Ok(result),
+        }
+    }
+
     /// Acquires the key for a reader.
     ///
     /// Readers do not keep each other out, so a reader need not wait for its turn behind the runtime's other
@@ -195,14 +216,11 @@ impl Call<'_> {
         }
         let deadline = wait.deadline(self.began);
         if self.keeper.wait_queues.find(self.key).is_some() {
-            let mut scoped = ScopedOwner::new(self);
-            match self.attempt(&mut scoped.owner, Request::Plain, &self.reached_key).await {
-                result if has_passed(deadline) => return result,
-                Err(AttemptError::Busy(_)) => {}
-                Err(AttemptError::Failed(error)) if error.is_transient() => {
-                    return self.retry_until(deadline, scoped, error).await;
-                }
-                result => return result,
+            match self.acquire_before_waiting(Request::Plain).await {
+                Ok(Err(AttemptError::Busy(_))) if !has_passed(deadline) => {}
+                Ok(result) => return result,
+                // Boxed so that this rare path does not enlarge the future of every reader.
+                Err(failed) => return Box::pin(self.retry_until(deadline, *failed)).await,
             }
         }
         self.wait_until(deadline).await

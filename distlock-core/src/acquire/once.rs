@@ -11,12 +11,11 @@
 //! After its grant, the call reads the record again. If it loses the lease meanwhile, as in a failover, no work has
 //! started, so a call with `wait` starts over.
 
-use std::{future::pending, pin::pin};
+use std::future::pending;
 
-use futures_util::FutureExt;
 use tokio::time::{Instant, timeout};
 
-use super::{AttemptError, Call, Request, ScopedOwner};
+use super::{AttemptError, Call, FailedRequest, Request};
 use crate::{
     guard::{
         LockGuard,
@@ -63,18 +62,15 @@ impl Call<'_> {
             && !self.options.fenced
             && self.keeper.wait_queues.find(self.key).is_none()
         {
-            let mut scoped = ScopedOwner::new(self);
-            let result = self.attempt(&mut scoped.owner, Request::UnlessDone, &self.reached_key).await;
+            let result = match self.acquire_before_waiting(Request::UnlessDone).await {
+                Ok(result) => result,
+                // Boxed so that this rare path does not enlarge the future of every call.
+                Err(failed) => return Box::pin(self.retry_unless_completed(*failed)).await,
+            };
             match result.and_then(|lease| self.guard_for(lease)) {
                 Ok(guard) => return Ok(guard.with_combined_once_steps()),
                 Err(AttemptError::NotTried(None)) => {}
                 Err(AttemptError::Busy(_)) if wait != Wait::No => {}
-                Err(AttemptError::Failed(error)) if wait != Wait::No && error.is_transient() => {
-                    let retrying = self.retry_until(wait.deadline(self.began), scoped, error);
-                    // Boxed so that this rare path does not enlarge the future of every call.
-                    let retrying = Box::pin(retrying.map(|result| self.guard_or_error(result)));
-                    return self.unless_completed(retrying).await;
-                }
                 Err(failure) => return Err(self.error_for(failure)),
             }
         } else {
@@ -84,20 +80,27 @@ impl Call<'_> {
         if wait == Wait::No {
             return self.acquire(wait).await;
         }
-        self.unless_completed(pin!(self.acquire(wait))).await
+        self.unless_completed(|| self.acquire(wait)).await
+    }
+
+    /// Continues a call with `wait` whose first request has failed.
+    async fn retry_unless_completed(&self, failed: FailedRequest<'_>) -> Result<LockGuard, LockError> {
+        let deadline = self.options.wait.deadline(self.began);
+        self.unless_completed(|| async { self.guard_or_error(self.retry_until(deadline, failed).await) })
+            .await
     }
 
     /// Runs an acquire with `wait`, and cancels it if a completion record shows up.
     ///
-    /// `acquiring` is a pointer, because this function's future would otherwise store it twice.
-    async fn unless_completed(
-        &self,
-        acquiring: impl Future<Output = Result<LockGuard, LockError>> + Unpin,
-    ) -> Result<LockGuard, LockError> {
+    /// `acquire` is a function, because an `async fn` stores a future that it is passed twice.
+    async fn unless_completed<F>(&self, acquire: impl FnOnce() -> F) -> Result<LockGuard, LockError>
+    where
+        F: Future<Output = Result<LockGuard, LockError>>,
+    {
         let acquired = tokio::select! {
             // The acquire goes first, because it joins the queue that the other branch listens to.
             biased;
-            acquired = acquiring => acquired,
+            acquired = acquire() => acquired,
             done = self.wait_for_completion() => return Err(already_done(self.key, done)),
         };
         if let Err(LockError::Busy { .. }) = acquired {

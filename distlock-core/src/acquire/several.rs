@@ -17,7 +17,7 @@ use futures_util::{
 };
 use tokio::time::Instant;
 
-use super::{Call, LATE_GRANT_RETRY_WINDOW, ScopedOwner, has_passed};
+use super::{Call, FailedRequest, LATE_GRANT_RETRY_WINDOW, ScopedOwner, has_passed};
 use crate::{
     guard::LockGuard,
     types::{
@@ -113,7 +113,9 @@ impl Call<'_> {
             let waiting = match first_error {
                 LockError::Store { source, .. } if source.is_transient() => {
                     latest_error = Some(source.clone());
-                    let retrying = call.retry_until(deadline, ScopedOwner::new(&call), source);
+                    // The group's owners are being released, so the call continues with a new one.
+                    let failed = FailedRequest { owner: ScopedOwner::new(&call), error: source };
+                    let retrying = call.retry_until(deadline, failed);
                     Either::Left(Box::pin(retrying).map(|result| call.guard_or_error(result)))
                 }
                 _ => Either::Right(call.acquire(self.options.wait)),

@@ -150,6 +150,11 @@ impl Tally<bool> {
 
 /// Fails if a command would skip so many nodes that the others are no majority.
 pub(super) fn require_majority(nodes: &Nodes) -> Result<(), StoreError> {
+    // Count first, so that the usual case allocates nothing.
+    let mut admitted = nodes.iter().filter(|node| node.admit().is_ok());
+    if admitted.nth(majority(nodes.len()) - 1).is_some() {
+        return Ok(());
+    }
     let replies = nodes.iter().map(|node| node.admit().err().map(Err)).collect();
     let skipped = Tally::<bool> { replies };
     if skipped.is_decided() { Err(skipped.error_with(nodes, "not contacted")) } else { Ok(()) }
