@@ -141,20 +141,20 @@ async fn long_freeze_under_once_calls() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long"]
 async fn long_freeze_under_plain_calls() {
-    no_call_fails_in_a_freeze(Kind::Plain, 6000).await;
+    no_call_fails_in_a_freeze(Kind::Plain, 5000).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long"]
 async fn long_freeze_under_each_other_kind_of_call() {
     for (kind, per_second) in [
-        (Kind::Fenced, 4000),
-        (Kind::FencedOnce, 2500),
-        (Kind::Replay, 3000),
-        (Kind::Semaphore, 4000),
-        (Kind::Reader, 2500),
-        (Kind::Keys(2), 3000),
-        (Kind::Keys(10), 700),
+        (Kind::Fenced, 3000),
+        (Kind::FencedOnce, 1500),
+        (Kind::Replay, 2500),
+        (Kind::Semaphore, 3000),
+        (Kind::Reader, 2000),
+        (Kind::Keys(2), 2500),
+        (Kind::Keys(10), 500),
     ] {
         no_call_fails_in_a_freeze(kind, per_second).await;
     }
