@@ -3,9 +3,16 @@
 use std::time::Duration;
 
 use distlock::{LockError, LockManager, LockManagerBuilder};
-use redis::{Client, aio::ConnectionManager, cluster::ClusterClient};
+use redis::{
+    Arg, Client, Cmd, Pipeline, RedisFuture, Value,
+    aio::{ConnectionLike, ConnectionManager, MultiplexedConnection},
+    cluster::ClusterClient,
+};
 use test_support::{RedisCluster, RedisServer, eventually, in_time};
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::{
+    task::{JoinSet, spawn_blocking},
+    time::sleep,
+};
 
 use super::{SOON, key_is_handed_over};
 use crate::{dropped_guards::assert_background_releases_stay_ahead, long_timeouts};
@@ -14,7 +21,7 @@ fn client(server: &RedisServer) -> Client {
     Client::open(server.url()).unwrap()
 }
 
-async fn multiplexed(server: &RedisServer) -> redis::aio::MultiplexedConnection {
+async fn multiplexed(server: &RedisServer) -> MultiplexedConnection {
     client(server).get_multiplexed_async_connection_with_config(&long_timeouts::config()).await.unwrap()
 }
 
@@ -55,7 +62,7 @@ async fn a_connection_has_the_settings_of_the_builder() {
 }
 
 /// redis-rs only queues 50 commands by default, so with more tasks, one poll does not always send a release.
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn no_call_overtakes_the_background_release_before_it_on_a_crowded_connection() {
     let server = RedisServer::start();
     let builders = [
@@ -170,4 +177,40 @@ async fn settings_are_used(server: &RedisServer, builder: LockManagerBuilder) {
     assert!(lasts <= day.as_secs(), "{lasts} s");
     guard.release().await.unwrap();
     eventually(SOON, async || !server.has("shop:k").await).await;
+}
+
+/// Sends scripts late, as a full queue can. Before Redis 8.4, a release is a script, and an acquire is not.
+#[derive(Clone)]
+struct LateScripts(MultiplexedConnection);
+
+impl ConnectionLike for LateScripts {
+    fn req_packed_command<'a>(&'a mut self, command: &'a Cmd) -> RedisFuture<'a, Value> {
+        Box::pin(async move {
+            if matches!(command.args_iter().next(), Some(Arg::Simple(b"EVAL" | b"EVALSHA"))) {
+                sleep(Duration::from_millis(20)).await;
+            }
+            self.0.req_packed_command(command).await
+        })
+    }
+
+    fn req_packed_commands<'a>(
+        &'a mut self,
+        pipeline: &'a Pipeline,
+        offset: usize,
+        count: usize,
+    ) -> RedisFuture<'a, Vec<Value>> {
+        self.0.req_packed_commands(pipeline, offset, count)
+    }
+
+    fn get_db(&self) -> i64 {
+        self.0.get_db()
+    }
+}
+
+#[tokio::test]
+async fn a_call_waits_for_a_background_release_that_the_connection_sends_late() {
+    let server = RedisServer::start();
+    let connection = LateScripts(multiplexed(&server).await);
+    let locks = LockManager::builder().connection(connection).connect().await.unwrap();
+    assert_background_releases_stay_ahead(locks.lock("k")).await;
 }
