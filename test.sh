@@ -15,13 +15,14 @@ usage() {
 Runs the tests on real servers, and installs what they need where it is missing. In a terminal, it asks first.
 The tests need Rust 1.94 and a C compiler. A plain `cargo test` runs those that need no server.
 
-  ./test.sh                    the library; skips what needs root, user namespaces or FUSE if you lack them
-  ./test.sh all [ARGUMENTS..]  also the CLI, the example crates, the soaks and the simulations; needs all three
-  ./test.sh ui [--pictures]    the page of `distlock ui` in a browser, and the pictures of the CLI's README
-  ./test.sh minimums           builds the libraries with the oldest version of each dependency
-  ./test.sh dependencies       checks the licences, sources and duplicates of dependencies against deny.toml
-  ./test.sh long [NAME..]      what runs for minutes: all or some of the parts in tests/scripts/long.sh
-  ./test.sh versions [NAME..]  `./test.sh` on the newest Redis, Valkey and PostgreSQL, and a selection on older ones
+  ./test.sh                      the library; skips what needs root, user namespaces or FUSE if you lack them
+  ./test.sh all [ARGUMENTS..]    also the CLI, the example crates, the soaks and the simulations; needs all three
+  ./test.sh repeat N [FILTER..]  runs tests N times, and counts the failures of each; `all repeat` has the tests of `all`
+  ./test.sh ui [--pictures]      the page of `distlock ui` in a browser, and the pictures of the CLI's README
+  ./test.sh minimums             builds the libraries with the oldest version of each dependency
+  ./test.sh dependencies         checks the licences, sources and duplicates of dependencies against deny.toml
+  ./test.sh long [NAME..]        what runs for minutes: all or some of the parts in tests/scripts/long.sh
+  ./test.sh versions [NAME..]    `./test.sh` on the newest Redis, Valkey and PostgreSQL, and a selection on older ones
 
 Everything else is an argument of `cargo test`, as in `./test.sh --test locking lease::renewal`. Such a selection
 ignores the tests that are marked with "needs ..". To run one of those, name it and add `-- --ignored`.
@@ -92,11 +93,31 @@ suite() {
     finish_report
 }
 
+# repeat N FILTERS..
+# Runs the tests of `suite` whose names match N times, side by side. It leaves out the doctests and the soaks.
+repeat() {
+    [[ ${1-} =~ ^[1-9][0-9]*$ ]] || {
+        echo 'test.sh: `repeat` needs a number of runs, as in `./test.sh repeat 100 lease::renewal`' >&2
+        exit 2
+    }
+    local runs=$1 binaries
+    shift
+    # As in `suite`, so that both share one build.
+    export CARGO_INCREMENTAL=${CARGO_INCREMENTAL-0}
+    binaries=$(step build_suite) || return
+    start_report_here
+    for _ in $(seq "$runs"); do echo "$binaries"; done | step run_tests --skip soak:: --skip soaks:: "$@"
+    finish_report "$runs"
+}
+
 # suite_or_selection CARGO_ARGUMENTS..
 suite_or_selection() {
     install_servers
     if [ $# = 0 ]; then
         suite
+        return
+    elif [ "$1" = repeat ]; then
+        repeat "${@:2}"
         return
     fi
     local status=0
