@@ -151,6 +151,9 @@ async fn a_waiting_call_only_probes_until_the_outage_ends() {
 async fn the_keys_of_a_healthy_server_pay_one_probe_for_each_acquire_until_5_s_after_the_outage() {
     let pool = Pool::start().await;
     let locks = pool.connect().await;
+    // This caches the release script. Otherwise a release could rely on the `EVAL` for `bad:first`, which the proxy
+    // rejects, and would need another command after `NOSCRIPT`.
+    locks.lock("good:before").acquire().await.unwrap().release().await.unwrap();
     let held = locks.lock("good:held").once(WINDOW).acquire().await.unwrap();
     pool.begin_outage(&locks, TIMED_OUT).await;
 
