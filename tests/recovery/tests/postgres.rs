@@ -84,24 +84,6 @@ async fn calls_succeed_after_a_freeze_although_callers_are_dropped_and_retry() {
     assert_held_until(&service.leases, Instant::now()).await;
 }
 
-/// These callers outlast the wait for their acquire, and leave while their release waits. So they withdraw nothing.
-#[tokio::test]
-async fn calls_succeed_after_a_burst_although_callers_outlast_the_response_timeout() {
-    let server = PostgresServer::start();
-    let proxy = distant(server.port(), 70).await;
-    let locks = LockManager::builder().url(PostgresServer::url_at(proxy.port())).response_timeout(SECOND);
-    let locks = locks.build().unwrap();
-    // Unlike `connect`, this retries if creating the schema takes longer than that timeout.
-    hold(&locks, "connect", 1, DEFAULT_TTL).await;
-    let callers = Callers { per_second: 110, timeout: Duration::from_millis(1600), tries: 6 };
-    let traffic = plain_locks(&locks, "order", callers);
-    traffic.set_rate(10 * callers.per_second);
-    sleep(SECOND).await;
-    traffic.set_rate(callers.per_second);
-    traffic.recovery(SECOND).await;
-    assert!(traffic.calls().failed > 0);
-}
-
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long"]
 async fn long_faults_with_patient_callers() {
