@@ -74,6 +74,9 @@ pub enum LockError {
     /// calls with `shared` hold the key. A reader can get this error too, for example while a writer is
     /// waiting.
     ///
+    /// After the store has stalled, a call whose `wait` elapses behind another waiter of its runtime can get
+    /// this error although nobody held the key.
+    ///
     /// A call whose [`permits`](crate::LockRequest::permits) is 0 also returns this error, without waiting.
     #[non_exhaustive]
     Busy {

@@ -109,6 +109,20 @@ async fn a_call_whose_request_has_failed_after_the_deadline_sends_no_retry() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_reader_whose_request_has_failed_after_the_deadline_returns_that_error_although_another_reader_waits()
+ {
+    let store = ScriptedStore::new(|_, _| Outcome::Unavailable);
+    let locks = store.manager();
+    let read = |wait| locks.lock("k").shared().wait(wait).acquire();
+    let _waiting = tokio::spawn(read(10 * SECOND));
+    sleep(ROUND_TRIP / 2).await;
+
+    let began = Instant::now();
+    assert_eq!(store_error(read(ROUND_TRIP / 2).await), StoreErrorKind::Unavailable);
+    assert_took(began, ROUND_TRIP);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_set_of_keys_that_has_had_an_error_is_completed_after_the_deadline_if_permits_are_free() {
     let store =
         ScriptedStore::new(
