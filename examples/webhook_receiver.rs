@@ -1,10 +1,10 @@
 //! A webhook receiver that handles each event once, although the sender delivers it several times and to any
-//! instance.
+//! instance. Several events for one order ship it once.
 //!
 //! ```sh
 //! DISTLOCK_URL=redis://127.0.0.1/ WEBHOOK_TOKEN=secret cargo run --example webhook_receiver
 //! curl -i localhost:3000/webhooks -H 'x-webhook-token: secret' -H 'content-type: application/json' \
-//!     -d '{"id": "evt_1", "order_id": 42}'      # repeat this: the order is shipped once
+//!     -d '{"id": "evt_1", "order_id": 42}'      # repeat this, also with another ID: the order is shipped once
 //! ```
 //!
 //! An event that has been handled, by this delivery or an earlier one, gets 200. If the sender must retry, it gets
@@ -13,7 +13,8 @@
 //!
 //! Environment variables: `WEBHOOK_TOKEN` is the secret shared with the sender, `DISTLOCK_URL` selects the
 //! store (default: in memory), `PORT` sets the port (default: 3000), and `WAREHOUSE_URL` receives the orders
-//! (default: only print them).
+//! (default: only print them). The warehouse must respond to `GET <WAREHOUSE_URL>/<order ID>` with 200 if it has
+//! shipped that order, and otherwise with 404.
 
 use std::{env, error::Error, sync::Arc, time::Duration};
 
@@ -28,6 +29,8 @@ use distlock::{LockManager, distributed_lock};
 use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq;
 
+type BoxError = Box<dyn Error + Send + Sync>;
+
 struct App {
     token: String,
     warehouse_url: Option<String>,
@@ -36,6 +39,7 @@ struct App {
 
 #[derive(Serialize, Deserialize)]
 struct Event {
+    /// This must identify the event. With the ID of a payment, its later events would be skipped as duplicates.
     id: String,
     order_id: u64,
 }
@@ -60,22 +64,36 @@ async fn receive(State(app): State<Arc<App>>, Json(event): Json<Event>) -> Statu
 /// - `once` outlasts the sender's retries. It does not record an `Err`, so the next delivery runs again.
 /// - `on_done` returns `Ok` for a duplicate. A delivery that finds another one in progress gets an error.
 /// - `detach` finishes the work if the sender times out and disconnects, and `max_hold` limits that work.
+/// - The second attribute makes different events for one order take turns.
 #[distributed_lock(key = "webhook:{event.id}", once = "4d", on_done = skip, detach, max_hold = "1m")]
-async fn handle(app: Arc<App>, event: Event) -> Result<(), Box<dyn Error + Send + Sync>> {
+#[distributed_lock(key = "order:{event.order_id}", wait = "5s")]
+async fn handle(app: Arc<App>, event: Event) -> Result<(), BoxError> {
     // Log here too, because `receive` is dropped if the sender disconnects.
     ship(&app, &event)
         .await
-        .inspect_err(|error| eprintln!("failed to ship order {}: {error}", event.order_id))?;
-    println!("shipped order {}", event.order_id);
+        .inspect_err(|error| eprintln!("failed to ship order {}: {error}", event.order_id))
+}
+
+/// Sends the order to the warehouse, unless it has shipped. The caller must hold the order's lock, or two events
+/// could both find no shipment.
+///
+/// The warehouse should still ignore a repeated order, because the request of a crashed process can arrive late.
+async fn ship(app: &App, event: &Event) -> Result<(), BoxError> {
+    let Some(url) = &app.warehouse_url else { return print_shipment(event.order_id).await };
+    let shipment = app.client.get(format!("{}/{}", url.trim_end_matches('/'), event.order_id)).send().await?;
+    if shipment.status() == StatusCode::NOT_FOUND {
+        app.client.post(url).json(event).send().await?.error_for_status()?;
+        println!("shipped order {}", event.order_id);
+    } else {
+        shipment.error_for_status()?;
+    }
     Ok(())
 }
 
-/// Sends the order to the warehouse. The event's ID lets the warehouse ignore a repeat, which happens if this
-/// process crashes before the completion is recorded.
-async fn ship(app: &App, event: &Event) -> reqwest::Result<()> {
-    if let Some(url) = &app.warehouse_url {
-        app.client.post(url).json(event).send().await?.error_for_status()?;
-    }
+/// Stands in for a warehouse. A completion record takes the place of its database, so all instances see the shipment.
+#[distributed_lock(key = "shipment:{order_id}", once = "30d", on_done = skip)]
+async fn print_shipment(order_id: u64) -> Result<(), BoxError> {
+    println!("shipped order {order_id}");
     Ok(())
 }
 

@@ -12,6 +12,7 @@ mod traffic;
 mod transfer;
 mod transfer_row;
 mod webhook;
+mod webhook_orders;
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);

@@ -13,13 +13,16 @@ use crate::recipes::{
 
 const EVENT: &str = r#"{"id": "evt_1", "order_id": 42}"#;
 
+/// The keys that a delivery holds during its work, from the outermost lock to the innermost.
+const KEYS: [&str; 3] = ["lock:webhook:evt_1", "lock:order:42", "lock:parcel:42"];
+
 // The names of the instances whose work does not succeed.
 const HUNG: &str = "hung";
 const FAILING: &str = "failing";
 const PANICKING: &str = "panicking";
 
 /// The work, which takes a nested lock.
-#[distributed_lock(key = "order:{order_id}")]
+#[distributed_lock(key = "parcel:{order_id}")]
 async fn ship(order_id: u64) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let name = env::var(INSTANCE)?;
     println!("{name} starts to ship");
@@ -74,10 +77,9 @@ async fn deliver_through_faults(framework: Framework, test: &str) {
         assert!(sender_retries(address).await, "{name}");
         assert_eq!(healthy.count(&format!("{name} starts to ship")), 1);
         // A panic releases its keys in the background.
-        eventually(EVENTUALLY, async || {
-            !server.has("lock:webhook:evt_1").await && !server.has("lock:order:42").await
-        })
-        .await;
+        for key in KEYS {
+            eventually(EVENTUALLY, async || !server.has(key).await).await;
+        }
     }
 
     let (hung, address) = start_receiver(&server, test, HUNG).await;
@@ -86,7 +88,7 @@ async fn deliver_through_faults(framework: Framework, test: &str) {
     assert!(sender_retries(receiver).await, "while the first delivery is in progress");
     drop(hung);
     assert!(delivery.await.unwrap());
-    for key in ["lock:webhook:evt_1", "lock:order:42"] {
+    for key in KEYS {
         assert!(sender_retries(receiver).await, "while the killed instance has {key}");
         server.expire(key).await;
     }

@@ -21,6 +21,7 @@ async fn receive(Json(event): Json<Event>) -> StatusCode {
 }
 
 #[distributed_lock(key = "webhook:{event.id}", once = "4d", on_done = skip, detach, max_hold = "1m")]
+#[distributed_lock(key = "order:{event.order_id}", wait = "5s")]
 async fn handle(event: Event) -> Result<(), BoxError> {
     // Log here too, because `receive` is dropped if the sender disconnects.
     ship(event.order_id).await.inspect_err(|error| tracing::error!(%error, event.id, "failed to handle the event"))
