@@ -115,7 +115,7 @@ start_service() {
 
 port=$((20000 + $$ % 10000))
 start_service "$port"
-calls=$(first_block sh <"$repository/README.md")
+calls=$(sed -n '/^## A complete program/,$p' "$repository/README.md" | first_block sh)
 diff <(first_block text <"$repository/README.md") <(bash -c "${calls//3000/$port}" | tr -d '\r')
 
 # A handler that cannot return a `LockError` gets the README's attribute with `respond`. Two instances share one Redis.

@@ -34,13 +34,13 @@ fn quickstart_runs_without_a_server_and_cleans_up() {
     let (_, directory) = text.lines().next().unwrap().split_once("file://").unwrap();
     assert!(!Path::new(directory.trim_end_matches('.')).exists(), "{text}");
 
-    // The README shows some of the same lines, apart from the times and the order of the workers.
-    let (_, demo) = include_str!("../../../README.md").split_once("The demo starts").unwrap();
+    // The page shows some of the same lines, apart from the times and the order of the workers.
+    let (_, demo) = include_str!("../../../examples/README.md").split_once("## The demo").unwrap();
     let shown = demo.split("```").nth(1).unwrap();
     assert!(shown.contains("bob is killed"), "{shown}");
     for line in shown.lines().skip(1) {
         let line = line.split_once(" s  ").map_or(line, |(_, event)| event);
-        assert!(text.contains(line), "the README shows `{line}`, which is not in {text}");
+        assert!(text.contains(line), "examples/README.md shows `{line}`, which is not in {text}");
     }
 }
 

@@ -1,4 +1,4 @@
-//! The README's first screen: its program, the statuses that its `curl` calls get, and the commands that Redis receives.
+//! The README's complete program, the statuses that its `curl` calls get, and the commands that Redis receives.
 
 use std::{
     process::Child,
@@ -14,9 +14,10 @@ use tokio::{net::TcpStream, time::sleep};
 const README: &str = include_str!("../../../README.md");
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Returns the README's code block at this position, without its fences.
+/// Returns the code block at this position in the program's section, without its fences.
 fn block(position: usize) -> &'static str {
-    README.split("```").nth(2 * position + 1).unwrap().split_once('\n').unwrap().1
+    let (_, section) = README.split_once("\n## A complete program\n").expect("the section");
+    section.split("```").nth(2 * position + 1).unwrap().split_once('\n').unwrap().1
 }
 
 /// The README's program, on a free port. Dropping the value kills it.
@@ -122,7 +123,7 @@ async fn redis_receives_the_two_commands_shown() {
     let program = Program::start(Some(server.url_with_long_timeouts())).await;
     let sent_at = Instant::now();
     let sent = commands_of_a_request(&server, &program).await;
-    // As the README says, a longer hold gets another release script. A busy host can cause that.
+    // As `docs/redis.md` says, a longer hold gets another release script. A busy host can cause that.
     let may_be_long_hold = sent_at.elapsed() > Duration::from_secs(1);
 
     let token = sent[0].split('"').nth(5).unwrap();
@@ -131,7 +132,7 @@ async fn redis_receives_the_two_commands_shown() {
     let sent = sent.iter().map(|command| {
         let command = command.replace(token, "<random token>").replace('"', "");
         let command = command.replace(&script.replace('\n', "\\n"), "<release.lua>");
-        // As the README says, newer servers get their own compare-and-delete command in place of the script.
+        // As `docs/redis.md` says, newer servers get their own compare-and-delete command in place of the script.
         let built_in = ["DELIFEQ lock:order:42 <random token>", "DELEX lock:order:42 IFEQ <random token>"];
         if built_in.contains(&&*command) || (may_be_long_hold && command.starts_with("EVAL ")) {
             "EVAL <release.lua> 1 lock:order:42 <random token>".to_owned()
