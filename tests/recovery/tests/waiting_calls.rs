@@ -179,9 +179,12 @@ async fn long_loss_of_a_redlock_majority() {
     servers[1].pause();
     sleep(4 * SECOND).await;
     servers[1].resume();
-    sleep(3 * SECOND).await;
-    servers[0].resume();
-    let recovery = traffic.recovery(STEADY).await;
+    // The fault ends when the majority returns, so the clock runs while the last node is still frozen.
+    let last_node = async {
+        sleep(3 * SECOND).await;
+        servers[0].resume();
+    };
+    let (recovery, ()) = tokio::join!(traffic.recovery(STEADY), last_node);
     println!("Redlock, no majority for 4 s under 2000 waiting calls per second: {recovery}");
     assert_eq!(traffic.calls().failed, 0);
 }
