@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use distlock::{LockError, LockGuard, LockManager, LockRequest};
-use test_support::{DelayingProxy, Delays, RedisServer, in_time};
+use test_support::{DelayingProxy, Delays, Proxy, RedisServer, in_time};
 use tokio::{task::JoinSet, time::sleep};
 
 use super::{SECOND, SOON, TIMEOUT, bounds::rivals, gets, manager, own_questions, queue_has, wait_for};
@@ -46,14 +46,19 @@ async fn a_distant_crowd_does_not_take_the_lock_in_turn_to_read_the_record() {
 #[tokio::test]
 async fn waiters_return_while_a_call_without_once_holds_the_key_next() {
     let server = RedisServer::start();
-    let managers = [manager(server.url()).await, manager(server.url()).await];
+    let proxy = Proxy::to(server.port()).await;
+    let managers = [manager(proxy.url()).await, manager(server.url()).await];
     let worker = once(&manager(server.url()).await).acquire().await.unwrap();
     let refund = wait_for(managers[0].lock("k"));
     queue_has(&server, 1).await;
     let crowd = crowd(&managers, 20, SECOND * 60);
     queue_has(&server, 2).await;
     let before = server.calls(&["publish"]).await;
+    // The record makes the first waiter repeat its request. If that arrived late, but before the hand-over, the server
+    // would calculate a later arrival from it, and could serve the other crowd first.
+    proxy.let_requests_flow(false);
     worker.release().await.unwrap();
+    proxy.let_requests_flow(true);
     let refund = gets(refund).await;
     // One message hands the key over. The others tell each runtime of the record before its next poll.
     assert_eq!(server.calls(&["publish"]).await - before, 3);
