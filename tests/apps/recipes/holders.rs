@@ -5,14 +5,15 @@ use std::time::Duration;
 use distlock::{LockError, LockManager};
 use test_support::{PostgresServer, RedisServer, TempDir};
 
+use crate::long_timeouts;
+
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 async fn on_each_store(test: impl AsyncFn(&LockManager)) {
     let (redis, postgres, directory) = (RedisServer::start(), PostgresServer::start(), TempDir::new());
-    let postgres = format!("{}?connect_timeout=20s&response_timeout=20s", postgres.url());
-    for url in ["memory://".to_owned(), redis.url_with_long_timeouts(), postgres, directory.lock_url()] {
+    for url in ["memory://".to_owned(), redis.url(), postgres.url(), directory.lock_url()] {
         println!("on {url}");
-        test(&LockManager::connect(url).await.unwrap()).await;
+        test(&long_timeouts::connect(url).await.unwrap()).await;
     }
 }
 

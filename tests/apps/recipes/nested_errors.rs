@@ -18,6 +18,7 @@ use tokio::{
 };
 
 use super::framework::{Framework, post};
+use crate::long_timeouts;
 
 struct Shop {
     locks: LockManager,
@@ -31,7 +32,7 @@ struct Shop {
 impl Shop {
     async fn connect(url: &str) -> Arc<Self> {
         Arc::new(Self {
-            locks: LockManager::connect(url).await.unwrap(),
+            locks: long_timeouts::connect(url).await.unwrap(),
             charges: AtomicUsize::new(0),
             credits: AtomicUsize::new(0),
             charged: Notify::new(),
