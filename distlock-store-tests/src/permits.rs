@@ -112,8 +112,10 @@ async fn large_semaphore(store: &dyn Store, permits: usize) {
     tokio::time::sleep(brief * 5).await;
     let third = Owner::new(store, &key);
     claim(permit_of(&third).await == highest, GRANTS, "the expired permit was not granted");
+    // This lease has the short TTL, so it could expire while a slow store releases the others.
+    third.assert_release().await;
 
-    for holder in holders[..highest].iter().chain([&third]) {
+    for holder in &holders[..highest] {
         holder.assert_release().await;
     }
     let seen = complete("inspect_all", store.inspect_all(&key)).await;
