@@ -69,9 +69,13 @@ async fn a_flood_of_acquires_loses_no_lease() {
 async fn a_manager_rejects_the_leases_that_it_could_not_renew() {
     const TTL: Duration = Duration::from_secs(6);
     let db = Database::start().await;
-    // The server can renew about 450 leases a second, and all of these would need 2,000.
-    on_each_lease(&db, "INSERT OR UPDATE", "PERFORM pg_sleep(0.002)").await;
-    let calls = join_all((0..4000).map(|n| db.locks.lock(format!("key:{n}")).ttl(TTL).acquire())).await;
+    // The server can renew 256 leases a second, and all of these would need 300. It sleeps once for each batch,
+    // because on a busy host, each sleep also waits for a core.
+    let sleep_once = "IF current_setting('test.has_slept', true) IS DISTINCT FROM 'yes' THEN
+        PERFORM set_config('test.has_slept', 'yes', true), pg_sleep(0.25);
+    END IF";
+    on_each_lease(&db, "INSERT OR UPDATE", sleep_once).await;
+    let calls = join_all((0..600).map(|n| db.locks.lock(format!("key:{n}")).ttl(TTL).acquire())).await;
     let (held, rejected): (Vec<_>, Vec<_>) = calls.into_iter().partition(Result::is_ok);
     assert!(held.len() > 64 && !rejected.is_empty(), "{} were granted", held.len());
     for error in rejected.into_iter().map(Result::unwrap_err) {
