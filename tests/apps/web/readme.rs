@@ -72,12 +72,23 @@ async fn two_requests_get_the_statuses_shown_with_and_without_a_server() {
 
 #[tokio::test]
 async fn the_program_serves_again_after_an_outage_of_a_distant_server_under_steady_requests() {
+    // A busy host can serve this rate, and requests still arrive faster than a connection opens.
+    serves_again_after_an_outage(12).await;
+}
+
+#[tokio::test]
+#[ignore = "long"]
+async fn long_outage_under_100_requests_per_second() {
+    serves_again_after_an_outage(100).await;
+}
+
+async fn serves_again_after_an_outage(requests_per_second: u32) {
     let (mut server, round_trip) = (RedisServer::start(), Duration::from_millis(60));
     let delays = Delays { round_trip, connect: round_trip, ..Delays::default() };
     let far = DelayingProxy::to(server.port(), delays).await;
     let program = Program::start(Some(far.url())).await;
     let (client, port) = (program.client.clone(), program.port);
-    let traffic = Traffic::start(Callers::patient(100), move |order| {
+    let traffic = Traffic::start(Callers::patient(requests_per_second), move |order| {
         let response = client.post(format!("http://127.0.0.1:{port}/orders/{order}")).send();
         async { response.await.is_ok_and(|response| response.status().is_success()) }
     });

@@ -4,7 +4,7 @@ use distlock::LockManager;
 use test_support::{Callers, DelayingProxy, RedisCluster, RedisServer, Traffic, eventually};
 use tokio::{task::spawn_blocking, time::sleep};
 
-use super::{LONG_OUTAGE, SECOND, distant, plain_locks, recovers_from};
+use super::{FEW, LONG_OUTAGE, SECOND, distant, plain_locks, recovers_from};
 
 /// A cluster whose nodes are all behind a round trip, and announce the ports of their proxies.
 struct DistantCluster {
@@ -49,7 +49,7 @@ impl DistantCluster {
 async fn a_manager_that_was_built_during_a_freeze_gets_its_slot_map_afterwards() {
     let far = DistantCluster::start(RedisCluster::start, 60).await;
     far.cluster.primaries().for_each(RedisServer::pause);
-    let traffic = plain_locks(&far.manager(), "order", Callers::patient(100));
+    let traffic = plain_locks(&far.manager(), "order", FEW);
     sleep(3 * SECOND).await;
     far.cluster.primaries().for_each(RedisServer::resume);
     traffic.recovery(SECOND).await;

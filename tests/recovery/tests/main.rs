@@ -26,6 +26,10 @@ const LONG_OUTAGE: Duration = Duration::from_secs(15);
 /// For how long all calls must succeed before a long test counts the process as recovered.
 const STEADY: Duration = Duration::from_secs(10);
 
+/// The callers of the default suite, where a test may only get a twentieth of a core. They still arrive faster than a
+/// connection to a distant server opens, which is enough to keep a process down if its callers take turns at connecting.
+const FEW: Callers = Callers::patient(15);
+
 const HASTY: Callers = Callers { timeout: Duration::from_millis(200), ..Callers::patient(300) };
 
 /// Puts a server behind a round trip of this many milliseconds. As with TCP, connecting takes one more.

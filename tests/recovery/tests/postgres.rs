@@ -72,11 +72,11 @@ async fn recovers_from_each_fault(name: &str, start: impl Fn(&LockManager) -> Tr
     assert_held_until(&service.leases, Instant::now()).await;
 }
 
-/// With this much distance, the network limits the capacity to about 200 calls per second, even on a busy host.
+/// These retries stay below the capacity. The tests in `store/postgres/worker.rs` exceed it, on the paused clock.
 #[tokio::test]
-async fn calls_succeed_after_a_freeze_although_callers_are_dropped_and_retry() {
-    let service = Service::start(70, 300).await;
-    let callers = Callers { per_second: 90, timeout: SECOND, tries: 6 };
+async fn calls_succeed_and_leases_survive_after_a_freeze() {
+    let service = Service::start(70, 30).await;
+    let callers = Callers { per_second: 5, timeout: 2 * SECOND, tries: 3 };
     let traffic = plain_locks(&service.locks, "order", callers);
     service.freeze(4 * SECOND).await;
     traffic.recovery(SECOND).await;

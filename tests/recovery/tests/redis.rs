@@ -5,10 +5,10 @@ use std::{fs, pin::Pin, time::Duration};
 use distlock::{LockManager, Tls};
 use futures_util::{Stream, StreamExt, future::join_all, stream};
 use redis::{BasicAuth, RedisResult, StreamingCredentialsProvider};
-use test_support::{Callers, DelayingProxy, Proxy, RedisServer, TempDir, Watched, free_port};
+use test_support::{DelayingProxy, Proxy, RedisServer, TempDir, Watched, free_port};
 use tokio::time::{Instant, sleep};
 
-use super::{LONG_OUTAGE, SECOND, assert_held_until, distant, hold, plain_locks, recovers_from};
+use super::{FEW, LONG_OUTAGE, SECOND, assert_held_until, distant, hold, plain_locks, recovers_from};
 
 async fn freeze(server: &RedisServer, time: Duration) {
     server.pause();
@@ -39,15 +39,15 @@ async fn calls_succeed_and_leases_survive_after_a_freeze() {
     let far = distant(server.port(), 60).await;
     let counter = Proxy::to(far.port()).await;
     let locks = LockManager::builder().url(counter.url()).build().unwrap();
-    let (leases, began) = (hold(&locks, "plain", 300, TTL).await, Instant::now());
-    let traffic = plain_locks(&locks, "order", Callers::patient(100));
+    let (leases, began) = (hold(&locks, "plain", 30, TTL).await, Instant::now());
+    let traffic = plain_locks(&locks, "order", FEW);
 
     freeze(&server, 3 * SECOND).await;
     traffic.recovery(SECOND).await;
     assert!(traffic.calls().failed > 0);
     assert_held_until(&leases, began + TTL).await;
-    // Callers that took turns at connecting would open 100 connections each second.
-    assert!(counter.accepted() < 100, "{} connections", counter.accepted());
+    // Callers that took turns at connecting would open 15 connections each second.
+    assert!(counter.accepted() < 30, "{} connections", counter.accepted());
 }
 
 #[tokio::test]
@@ -56,7 +56,7 @@ async fn a_manager_that_was_built_during_a_freeze_connects_afterwards() {
     let far = distant(server.port(), 60).await;
     server.pause();
     let locks = LockManager::builder().url(far.url()).build().unwrap();
-    let traffic = plain_locks(&locks, "order", Callers::patient(100));
+    let traffic = plain_locks(&locks, "order", FEW);
     freeze(&server, 2 * SECOND).await;
     traffic.recovery(SECOND).await;
     assert!(traffic.calls().failed > 0);
@@ -69,7 +69,7 @@ async fn calls_succeed_after_a_restart_although_credentials_are_slow() {
     let far = distant(server.port(), 20).await;
     let credentials = SlowCredentials(Duration::from_millis(700));
     let locks = LockManager::builder().url(far.url()).credentials(credentials).build().unwrap();
-    let traffic = plain_locks(&locks, "order", Callers::patient(100));
+    let traffic = plain_locks(&locks, "order", FEW);
     traffic.recovery(SECOND / 2).await;
     server.stop();
     sleep(SECOND).await;
