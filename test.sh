@@ -17,7 +17,7 @@ The tests need Rust 1.94 and a C compiler. A plain `cargo test` runs those that 
 
   ./test.sh                      the library; skips what needs root, user namespaces or FUSE if you lack them
   ./test.sh all [ARGUMENTS..]    also the CLI, the example crates, the soaks and the simulations; needs all three
-  ./test.sh repeat N [FILTER..]  runs tests N times, and counts the failures of each; `all repeat` has the tests of `all`
+  ./test.sh repeat N [FILTER..]  runs tests N times, and counts the failures of each; also works after `all`
   ./test.sh ui [--pictures]      the page of `distlock ui` in a browser, and the pictures of the CLI's README
   ./test.sh minimums             builds the libraries with the oldest version of each dependency
   ./test.sh dependencies         checks the licences, sources and duplicates of dependencies against deny.toml
