@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Follows the README in an existing project with an old lock file: runs its install commands and the remedy for that
+# Follows the README in an existing project with an old lock file: runs its install commands and the manual's remedy for that
 # lock file, then starts its program and sends its `curl` calls. Then it locks an ordinary handler with `respond`.
 #
 # distlock always comes from a git snapshot of the working tree, because the registry does not have these sources yet.
