@@ -159,10 +159,12 @@ async fn if_each_status_has_the_same_id_the_order_only_ships_without_once() {
     }
 }
 
-/// The queue consumer's attribute, and the one that its advice adds.
-#[distributed_lock(key = "message:{id}", once = "4d", wait = "1m", on_done = skip, detach, max_hold = "1m")]
+/// The queue consumer's advice for messages that change one order.
+#[distributed_lock(key = "message:{id}", once = "4d", wait = "1m", on_done = skip, detach, max_hold = "2m")]
 #[distributed_lock(key = "order:{order_id}", wait = "1m")]
 async fn handle_message(id: usize, order_id: u64) -> Result<(), BoxError> {
+    // The third message waits and works for over a minute in total.
+    sleep(25 * SECOND).await;
     ship(order_id).await
 }
 
@@ -170,7 +172,6 @@ async fn handle_message(id: usize, order_id: u64) -> Result<(), BoxError> {
 async fn several_messages_for_one_order_ship_it_once_without_a_redelivery() {
     let order_id = 401;
     pay(order_id);
-    with_order(order_id, |order| order.fault = Some(Fault::Slow));
     let consume = |(id, locks)| with_manager(locks, handle_message(id, order_id));
     for result in join_all(instances().into_iter().enumerate().map(consume)).await {
         result.unwrap();
