@@ -1,6 +1,9 @@
 //! `./test.sh` reports every failure and every skip. A runner that lost one would hide it from all other checks.
 
-use std::{fs, process::Command};
+use std::{
+    fs,
+    process::{self, Command},
+};
 
 use crate::root;
 
@@ -15,17 +18,23 @@ const TESTS: &str = r#"
     #[test] #[ignore = "long"] fn left_out() { panic!() }
 "#;
 
+/// Returns a directory for this process, because `./test.sh repeat` runs copies of a test side by side.
+fn scratch() -> String {
+    format!("{}/runner-{}", env!("CARGO_TARGET_TMPDIR"), process::id())
+}
+
 /// Runs a Bash script in the repository's root. Returns whether it succeeded, and its output.
 fn bash(script: &str) -> (bool, String) {
     let mut command = Command::new("bash");
-    command.args(["-euo", "pipefail", "-c", script]).env("scratch", env!("CARGO_TARGET_TMPDIR"));
+    command.args(["-euo", "pipefail", "-c", script]).env("scratch", scratch());
     let output = command.current_dir(root()).output().unwrap();
     (output.status.success(), String::from_utf8([output.stderr, output.stdout].concat()).unwrap())
 }
 
 #[test]
 fn the_report_ends_with_the_names_of_skipped_and_failed_tests_and_the_counts() {
-    fs::write(concat!(env!("CARGO_TARGET_TMPDIR"), "/sample.rs"), TESTS).unwrap();
+    fs::create_dir_all(scratch()).unwrap();
+    fs::write(format!("{}/sample.rs", scratch()), TESTS).unwrap();
     assert_eq!(bash(r#"rustc --test "$scratch/sample.rs" --out-dir "$scratch""#), (true, String::new()));
     let run = |filter: &str| {
         bash(&format!(
@@ -48,6 +57,16 @@ FAILED: sample fails_with_redis
     let (has_passed, output) = run("passes");
     assert!(has_passed && output.ends_with("\n2 passed, 0 failed, 1 skipped\n"), "{output}");
     assert!(!run("no_such_test").0);
+
+    let (has_passed, output) = bash(
+        r#"source tests/scripts/runner.sh
+           start_report
+           for _ in 1 2; do echo "$scratch|$scratch/sample"; done | run_tests --exact passes exits
+           finish_report 2"#,
+    );
+    let ending = "\nFAILED 2 of 2 runs: sample exits\n2 passed, 2 failed, 0 skipped\n";
+    assert!(!has_passed && output.ends_with(ending), "{output}");
+    fs::remove_dir_all(scratch()).unwrap();
 }
 
 #[test]
