@@ -5,7 +5,17 @@
 
 use std::{fmt::Write, fs};
 
+use test_support::TempDir;
+
 use super::messages;
+
+/// Compiles a program in its own directory, because `./test.sh repeat` runs copies of a test side by side.
+fn compile(file: &str, source: &str) -> String {
+    let directory = TempDir::new();
+    let path = format!("{}/{file}.rs", directory.path().display());
+    fs::write(&path, source).unwrap();
+    messages(&path)
+}
 
 /// Compiles a program that spawns `innermost`, which defines `layer_0`, below `layers` other functions.
 fn assert_compiles(file: &str, layers: usize, innermost: &str) {
@@ -14,9 +24,7 @@ fn assert_compiles(file: &str, layers: usize, innermost: &str) {
         writeln!(source, "async fn layer_{}() -> Outcome {{ layer_{layer}().await }}", layer + 1).unwrap();
     }
     writeln!(source, "pub fn start() {{ tokio::spawn(layer_{layers}()); }}").unwrap();
-    let path = format!("{}/{file}.rs", env!("CARGO_TARGET_TMPDIR"));
-    fs::write(&path, source).unwrap();
-    let messages = messages(&path);
+    let messages = compile(file, &source);
     assert!(messages.is_empty(), "{innermost}\n{}", messages.lines().next().unwrap_or_default());
 }
 
@@ -72,7 +80,5 @@ fn a_function_that_is_not_send_can_still_be_locked() {
         pub async fn replayed() -> Result<PhantomData<Rc<u8>>, LockError> {
             Ok(PhantomData)
         }"#;
-    let path = format!("{}/not_send.rs", env!("CARGO_TARGET_TMPDIR"));
-    fs::write(&path, source).unwrap();
-    assert_eq!(messages(&path), "");
+    assert_eq!(compile("not_send", source), "");
 }
