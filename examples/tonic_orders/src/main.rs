@@ -50,6 +50,7 @@ impl Orders for Shop {
 /// real write must first check whether the order has been fulfilled.
 #[distributed_lock(key = "order:{order.id}", ttl = 30, detach, max_hold = "1m", locks = shop.locks)]
 async fn fulfil_order(shop: Shop, order: Order) -> Result<Receipt, Status> {
+    println!("fulfilling order {}", order.id);
     tokio::time::sleep(shop.work).await; // Simulates a database write.
     Ok(Receipt { order_id: order.id, status: "fulfilled".to_owned() })
 }

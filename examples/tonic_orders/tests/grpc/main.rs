@@ -2,11 +2,12 @@
 
 use std::{
     io::{BufRead, BufReader},
-    process::{Child, ChildStdout, Command, Stdio},
+    process::{Child, Command, Stdio},
     time::Duration,
 };
 
 use test_support::{RedisServer, eventually, in_time};
+use tokio::{io::AsyncBufReadExt, process::ChildStdout};
 use tonic::{Code, Status, transport::Channel};
 use tonic_types::StatusExt;
 
@@ -24,8 +25,8 @@ const SOON: Duration = Duration::from_secs(10);
 struct Api {
     process: Child,
     address: String,
-    /// Kept open, because the example may print more lines.
-    _output: BufReader<ChildStdout>,
+    /// The lines that the example prints after its address.
+    output: tokio::io::Lines<tokio::io::BufReader<ChildStdout>>,
 }
 
 impl Api {
@@ -37,7 +38,8 @@ impl Api {
         let mut first_line = String::new();
         output.read_line(&mut first_line).unwrap();
         let address = first_line.trim().strip_prefix("listening on ").expect("its address").to_owned();
-        Self { process, address, _output: output }
+        let output = tokio::io::BufReader::new(ChildStdout::from_std(output.into_inner()).unwrap()).lines();
+        Self { process, address, output }
     }
 
     async fn client(&self) -> OrdersClient<Channel> {
@@ -97,10 +99,11 @@ async fn with_wait_a_call_for_the_same_order_is_served_later() {
 #[tokio::test]
 async fn an_order_stays_locked_after_its_client_disconnects() {
     let server = RedisServer::start();
-    let api = Api::start(&server, 600_000);
+    let mut api = Api::start(&server, 600_000);
     let client = api.client().await;
     let call = tokio::spawn(async move { fulfil(&client, 7).await });
-    eventually(SOON, || server.has("lock:order:7")).await;
+    // `detach` only protects a function that has started, and Redis has the key slightly earlier.
+    assert_eq!(in_time(SOON, api.output.next_line()).await.unwrap().unwrap(), "fulfilling order 7");
     call.abort();
     // A refund waits for the lock, so it would start if the disconnect released the key.
     let refund = in_time(3 * SOON, api.client().await.refund(Order { id: 7 })).await;
