@@ -141,9 +141,10 @@ impl LockGuard {
     /// # extern crate distlock_core as distlock;
     /// # use std::time::Duration;
     /// # async fn example(locks: distlock::LockManager, db: &mut tokio_postgres::Client) -> Result<(), Box<dyn std::error::Error>> {
-    /// let lock = locks.lock("interest:2026-12").once(Duration::from_secs(40 * 24 * 3600)).acquire().await?;
+    /// let lock = locks.lock("statements:2026-12").once(Duration::from_secs(40 * 24 * 3600)).acquire().await?;
     /// let transaction = db.transaction().await?;
-    /// transaction.execute("UPDATE accounts SET cents = cents + cents / 100", &[]).await?;
+    /// let insert = "INSERT INTO statements (account, month, cents) SELECT id, $1, cents FROM accounts";
+    /// transaction.execute(insert, &[&"2026-12"]).await?;
     /// lock.commit_done(transaction, ()).await?;
     /// lock.release().await?;
     /// # Ok(()) }

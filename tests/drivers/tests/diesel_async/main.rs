@@ -97,17 +97,20 @@ mod with_bb8 {
     }
 
     #[tokio::test]
-    async fn a_retry_deposits_again_but_pays_the_interest_once() {
+    async fn a_retry_deposits_again_but_issues_the_statements_once() {
         let bank = Bank::start().await;
+        bank.server.execute("CREATE TABLE statements (account bigint, month text, cents bigint)").await;
         let pool = pool(&bank, 1).await;
         bank.call(check_database(&pool)).await.unwrap();
         for _ in 0..2 {
             bank.call(deposit(&pool, 1, 100)).await.unwrap();
         }
-        bank.call(pay_interest(&pool, "2026-12")).await.unwrap();
-        let error = bank.call(pay_interest(&pool, "2026-12")).await.unwrap_err();
+        bank.call(issue_statements(&pool, "2026-12")).await.unwrap();
+        let error = bank.call(issue_statements(&pool, "2026-12")).await.unwrap_err();
         assert!(matches!(error.downcast_ref(), Some(LockError::AlreadyDone { .. })), "{error}");
-        assert_eq!(bank.balance().await, 202);
+        assert_eq!(bank.balance().await, 200);
+        let statements = "SELECT string_agg(statements::text, ' ') FROM statements";
+        assert_eq!(bank.server.value::<String>(statements).await, "(1,2026-12,200)");
     }
 
     #[tokio::test]

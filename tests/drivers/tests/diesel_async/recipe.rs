@@ -37,11 +37,12 @@ async fn deposit_once(pool: &Pool<AsyncPgConnection>, id: i64, key: &str, cents:
     .await
 }
 
-#[distributed_lock(key = "interest:{month}", once = "40d", wait = "1h", guard = lock)]
-async fn pay_interest(pool: &Pool<AsyncPgConnection>, month: &str) -> Result<(), Error> {
+#[distributed_lock(key = "statements:{month}", once = "40d", wait = "1h", guard = lock)]
+async fn issue_statements(pool: &Pool<AsyncPgConnection>, month: &str) -> Result<(), Error> {
     let mut db = pool.get().await?;
     db.transaction::<_, Error, _>(async move |tx| {
-        sql_query("UPDATE accounts SET cents = cents + cents / 100").execute(tx).await?;
+        let insert = "INSERT INTO statements (account, month, cents) SELECT id, $1, cents FROM accounts";
+        sql_query(insert).bind::<Text, _>(month).execute(tx).await?;
         sql_query("SELECT distlock.done($1)").bind::<Text, _>(lock.done_ticket()).execute(tx).await?;
         Ok(())
     })
