@@ -1,5 +1,5 @@
 //! A webhook receiver that handles each event once, although the sender delivers it several times and to any
-//! instance. Several events for one order ship it once.
+//! instance. Each of its events means "paid", so any event ships the order. Several events for one order ship it once.
 //!
 //! ```sh
 //! DISTLOCK_URL=redis://127.0.0.1/ WEBHOOK_TOKEN=secret cargo run --example webhook_receiver

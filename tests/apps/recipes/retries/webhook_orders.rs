@@ -1,4 +1,5 @@
-//! The webhook receiver of `docs/idempotency.md` gets several events for one order, with or without event IDs.
+//! The webhook receiver of `docs/idempotency.md` gets several events for one order, or an event before its order, with or
+//! without event IDs.
 //!
 //! The tests share one warehouse, so each has separate orders.
 
@@ -19,10 +20,21 @@ const WORK: Duration = Duration::from_millis(200);
 
 #[derive(Default)]
 struct Order {
-    is_paid: bool,
+    checkout: Checkout,
+    /// Whether the work returns `Ok` before the order is paid. That is right for a "pending" event, and wrong for "paid".
+    skips_until_paid: bool,
     shipments: usize,
     /// What happens to the next attempt to ship.
     fault: Option<Fault>,
+}
+
+/// What the shop's checkout has written so far.
+#[derive(Clone, Copy, Debug, Default)]
+enum Checkout {
+    #[default]
+    NotStored,
+    Unpaid,
+    Paid,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -38,16 +50,22 @@ fn with_order<T>(order_id: u64, access: impl FnOnce(&mut Order) -> T) -> T {
 }
 
 fn pay(order_id: u64) {
-    with_order(order_id, |order| order.is_paid = true);
+    with_order(order_id, |order| order.checkout = Checkout::Paid);
 }
 
 fn shipments(order_id: u64) -> usize {
     with_order(order_id, |order| order.shipments)
 }
 
-/// The work, which first looks for a shipment.
+/// The work, as the recipe's comment describes it.
 async fn ship(order_id: u64) -> Result<(), BoxError> {
-    if with_order(order_id, |order| !order.is_paid || order.shipments > 0) {
+    match with_order(order_id, |order| order.checkout) {
+        Checkout::Paid => {}
+        _ if with_order(order_id, |order| order.skips_until_paid) => return Ok(()),
+        Checkout::NotStored => return Err("the order is not stored yet".into()),
+        Checkout::Unpaid => return Err("the order is not marked as paid yet".into()),
+    }
+    if shipments(order_id) > 0 {
         return Ok(());
     }
     match with_order(order_id, |order| order.fault.take()) {
@@ -150,12 +168,49 @@ async fn two_events_for_one_order_ship_it_once_although_the_work_is_slow_or_hang
 #[tokio::test(start_paused = true)]
 async fn if_each_status_has_the_same_id_the_order_only_ships_without_once() {
     for (receiver, order_id, expected) in [(Receiver::Recipe, 301, 0), (Receiver::OrderOnly, 302, 1)] {
+        with_order(order_id, |order| order.skips_until_paid = true);
         let instances = instances();
         let deliver = |locks: &LockManager| receiver.deliver(locks.clone(), "payment_1".to_owned(), order_id);
         assert_eq!(deliver(&instances[0]).await, StatusCode::OK, "while the payment is pending");
         pay(order_id);
         assert_eq!(join_all(instances.iter().map(deliver)).await, [StatusCode::OK; 3]);
         assert_eq!(shipments(order_id), expected, "{receiver:?}");
+    }
+}
+
+/// Delivers one event at each stage of the checkout, and then once more. Returns the statuses.
+async fn deliver_during_checkout(framework: Framework, receiver: Receiver, order_id: u64) -> Vec<StatusCode> {
+    let locks = LockManager::in_memory();
+    let server = framework.serve(move |id| receiver.deliver(locks.clone(), id, order_id));
+    let mut statuses = Vec::new();
+    for checkout in [Checkout::NotStored, Checkout::Unpaid, Checkout::Paid, Checkout::Paid] {
+        with_order(order_id, |order| order.checkout = checkout);
+        statuses.push(post(server, "evt_1").await.unwrap());
+    }
+    statuses
+}
+
+#[tokio::test]
+async fn an_early_event_fails_until_its_order_is_paid_and_then_ships_it_once() {
+    let mut order_id = 500;
+    for framework in Framework::BOTH {
+        for receiver in Receiver::BOTH {
+            order_id += 1;
+            let statuses = deliver_during_checkout(framework, receiver, order_id).await;
+            assert_eq!(shipments(order_id), 1, "{framework:?}, {receiver:?}");
+            assert_eq!(statuses, [503, 503, 200, 200], "{framework:?}, {receiver:?}");
+        }
+    }
+}
+
+/// The mistake that the page warns about.
+#[tokio::test]
+async fn an_early_event_that_returns_ok_never_ships_its_order() {
+    for (framework, order_id) in Framework::BOTH.into_iter().zip(601..) {
+        with_order(order_id, |order| order.skips_until_paid = true);
+        let statuses = deliver_during_checkout(framework, Receiver::Recipe, order_id).await;
+        assert_eq!(shipments(order_id), 0, "{framework:?}");
+        assert_eq!(statuses, [200; 4], "{framework:?}");
     }
 }
 
