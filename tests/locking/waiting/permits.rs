@@ -11,6 +11,7 @@ use std::{
 use distlock::{LockError, LockGuard, LockManager, LockRequest, MemoryStore, QuorumStore, Store};
 use test_support::{Proxy, RedisServer, eventually, in_time};
 use tokio::{
+    sync::watch,
     task::{JoinSet, yield_now},
     time::sleep,
 };
@@ -22,14 +23,17 @@ use super::{LATER, SECOND, SOON, bounds::rivals, gets, manager, queue_has, queue
 struct Holders {
     each: [AtomicUsize; 5],
     all: AtomicUsize,
-    most: AtomicUsize,
+    most: watch::Sender<usize>,
 }
 
 impl Holders {
     async fn hold(&self, guard: LockGuard, time: Duration) {
         let permit = guard.permit();
         assert_eq!(self.each[permit].fetch_add(1, Ordering::SeqCst), 0, "two holders of permit {permit}");
-        self.most.fetch_max(self.all.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
+        let all = self.all.fetch_add(1, Ordering::SeqCst) + 1;
+        self.most.send_modify(|most| *most = all.max(*most));
+        // The first holders wait until there are five, because short holds need not overlap on a slow host.
+        self.most.subscribe().wait_for(|&most| most >= 5).await.unwrap();
         sleep(time).await;
         self.all.fetch_sub(1, Ordering::SeqCst);
         self.each[permit].fetch_sub(1, Ordering::SeqCst);
@@ -59,7 +63,7 @@ async fn five_permits_are_all_used_and_each_has_one_holder_at_a_time() {
     let server = RedisServer::start();
     let managers = [manager(server.url()).await, manager(server.url()).await, manager(server.url()).await];
     let holders = load(&managers, 6, 20, Duration::from_millis(10)).await;
-    assert_eq!(holders.most.load(Ordering::SeqCst), 5);
+    assert_eq!(*holders.most.borrow(), 5);
     eventually(SOON, || async { server.keys().await.is_empty() }).await;
 }
 
@@ -67,7 +71,7 @@ async fn five_permits_are_all_used_and_each_has_one_holder_at_a_time() {
 async fn the_store_in_memory_grants_as_many_permits() {
     let (one, other) = rivals();
     let holders = load(&[one, other], 6, 20, Duration::from_millis(10)).await;
-    assert_eq!(holders.most.load(Ordering::SeqCst), 5);
+    assert_eq!(*holders.most.borrow(), 5);
 }
 
 /// Takes all of so many permits of the key `k`.
