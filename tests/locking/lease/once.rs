@@ -13,8 +13,13 @@ use distlock::{
     Acquired, Done, Holder, HolderKind, Key, LockError, LockGuard, LockManager, LockRequest, LostReason,
     MemoryStore, OwnerToken, Store, StoreErrorKind, StoreFuture,
 };
+use futures_util::future::BoxFuture;
 use test_support::{Proxy, RedisServer, eventually, in_time};
-use tokio::{task::JoinSet, time::sleep};
+use tokio::{
+    sync::oneshot,
+    task::JoinSet,
+    time::{self, sleep},
+};
 
 use super::SOON;
 use crate::altered_store::AlteredStore;
@@ -34,6 +39,19 @@ fn stores(server: &RedisServer) -> [[LockManager; 2]; 2] {
 
 async fn work(lock: LockRequest) -> Result<Result<(), ()>, LockError> {
     in_time(SOON, lock.run_once(async { Ok(()) })).await
+}
+
+/// Returns a call whose work has started, and never finishes.
+async fn start_hung_work(lock: LockRequest) -> BoxFuture<'static, Result<Result<(), ()>, LockError>> {
+    let (started, has_started) = oneshot::channel();
+    let mut call = Box::pin(lock.run_once(async {
+        started.send(()).unwrap();
+        std::future::pending().await
+    }));
+    tokio::select! {
+        result = &mut call => panic!("the call returned {result:?}"),
+        Ok(()) = has_started => call,
+    }
 }
 
 fn is_done<T>(answer: &Result<T, LockError>) -> bool {
@@ -74,17 +92,20 @@ async fn what_ended_badly_is_not_done() {
             Ok::<(), ()>(())
         });
         assert!(tokio::spawn(panics).await.is_err());
-        let hangs = lock().wait(SOON).run_once(std::future::pending::<Result<(), ()>>());
-        assert!(tokio::time::timeout(Duration::from_millis(50), hangs).await.is_err());
+        drop(start_hung_work(lock().wait(SOON)).await);
         drop(lock().wait(SOON).acquire().await.unwrap());
-        let lost = lock().wait(SOON).max_hold(Duration::from_millis(50)).run_once(async {
-            sleep(SOON).await;
-            Ok::<(), ()>(())
-        });
-        assert!(matches!(lost.await, Err(LockError::Lost { reason: LostReason::MaxHold, .. })));
+        // `max_hold` also runs during the completion check, so only move the clock once the work has started.
+        let max_hold = Duration::from_secs(60);
+        let call = start_hung_work(lock().wait(SOON).ttl(10 * max_hold).max_hold(max_hold)).await;
+        time::pause();
+        time::advance(max_hold).await;
+        time::resume();
+        let lost = in_time(SOON, call).await;
+        assert!(matches!(lost, Err(LockError::Lost { reason: LostReason::MaxHold, .. })), "{lost:?}");
         // A guard that is released says that the work is done.
         other.lock("k").wait(SOON).once(DAY).acquire().await.unwrap().release().await.unwrap();
-        assert!(is_done(&lock().acquire().await));
+        let repeated = lock().acquire().await;
+        assert!(is_done(&repeated), "{repeated:?}");
     }
 }
 
