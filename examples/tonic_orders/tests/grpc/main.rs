@@ -6,8 +6,9 @@ use std::{
     time::Duration,
 };
 
+use distlock::LockManager;
 use test_support::{RedisServer, eventually, in_time};
-use tokio::{io::AsyncBufReadExt, process::ChildStdout};
+use tokio::{io::AsyncBufReadExt, process::ChildStdout, task::JoinSet};
 use tonic::{Code, Status, transport::Channel};
 use tonic_types::StatusExt;
 
@@ -32,7 +33,8 @@ struct Api {
 impl Api {
     fn start(server: &RedisServer, work_ms: u64) -> Self {
         let mut api = Command::new(env!("CARGO_BIN_EXE_tonic_orders"));
-        api.env("DISTLOCK_URL", server.url()).env("PORT", "0").env("WORK_MS", work_ms.to_string());
+        api.env("DISTLOCK_URL", server.url_with_long_timeouts());
+        api.env("PORT", "0").env("WORK_MS", work_ms.to_string());
         let mut process = api.stdout(Stdio::piped()).spawn().unwrap();
         let mut output = BufReader::new(process.stdout.take().unwrap());
         let mut first_line = String::new();
@@ -72,12 +74,18 @@ fn check_refusal(status: &Status, code: Code, reason: &str, retry: impl Fn(Durat
 #[tokio::test]
 async fn calls_for_one_order_run_one_at_a_time() {
     let server = RedisServer::start();
-    let api = Api::start(&server, 400);
-    let client = api.client().await;
-    let (one, two, other) = tokio::join!(fulfil(&client, 42), fulfil(&client, 42), fulfil(&client, 43));
-    assert_eq!(other.unwrap(), "fulfilled");
-    let (served, refused) = if one.is_ok() { (one, two) } else { (two, one) };
-    assert_eq!(served.unwrap(), "fulfilled");
+    // One instance never finishes its work, so its calls overlap on any host.
+    let (mut stuck, quick) = (Api::start(&server, 600_000), Api::start(&server, 0));
+    let client = stuck.client().await;
+    let mut calls = JoinSet::new();
+    for id in [42, 43] {
+        let client = client.clone();
+        calls.spawn(async move { fulfil(&client, id).await });
+        let line = in_time(SOON, stuck.output.next_line()).await.unwrap().unwrap();
+        assert_eq!(line, format!("fulfilling order {id}"));
+    }
+    assert_eq!(fulfil(&quick.client().await, 44).await.unwrap(), "fulfilled");
+    let refused = in_time(SOON, fulfil(&client, 42)).await;
     // The lease has 30 s left, but the retry delay is capped at 5 s.
     check_refusal(&refused.unwrap_err(), Code::Aborted, "LOCK_BUSY", |delay| delay.as_secs() == 5);
 }
@@ -85,14 +93,14 @@ async fn calls_for_one_order_run_one_at_a_time() {
 #[tokio::test]
 async fn with_wait_a_call_for_the_same_order_is_served_later() {
     let server = RedisServer::start();
-    let api = Api::start(&server, 200);
-    let client = api.client().await;
-    let refund = async {
-        eventually(SOON, || server.has("lock:order:42")).await;
-        client.clone().refund(Order { id: 42 }).await
-    };
-    let (fulfilled, refunded) = tokio::join!(fulfil(&client, 42), refund);
-    assert_eq!(fulfilled.unwrap(), "fulfilled");
+    let api = Api::start(&server, 0);
+    let mut client = api.client().await;
+    let locks = LockManager::connect(server.url_with_long_timeouts()).await.unwrap();
+    let holder = locks.lock("order:42").acquire().await.unwrap();
+    let (refunded, ()) = tokio::join!(client.refund(Order { id: 42 }), async {
+        eventually(SOON, async || server.waiters_of("lock:order:42").await == 1).await;
+        holder.release().await.unwrap();
+    });
     assert_eq!(refunded.unwrap().into_inner().status, "refunded");
 }
 
