@@ -79,6 +79,8 @@ pub(crate) async fn records(rounds: usize) {
     let labels = ["no records", "100,000 records"];
     println!("\nAn uncontended lock beside completion records:");
     compare(labels, &managers, rounds, |locks| locks.lock("k")).await;
+    println!("\nAn uncontended lock with a fencing token:");
+    compare(labels, &managers, rounds, |locks| locks.lock("k").fenced()).await;
     println!("\nA job with `once`, which stores a record:");
     let job =
         |locks: &LockManager| locks.lock(NEXT_JOB.fetch_add(1, Ordering::Relaxed).to_string()).once(HOUR);

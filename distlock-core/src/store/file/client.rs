@@ -1,7 +1,6 @@
 //! Moves file operations off the caller's runtime, and limits how long the caller waits for them.
 
 use std::{
-    array,
     future::pending,
     mem,
     sync::{Arc, mpsc::Sender},
@@ -9,17 +8,14 @@ use std::{
 };
 
 use futures_util::future::OptionFuture;
-use tokio::{
-    runtime::Handle,
-    sync::{Semaphore, oneshot},
-    time::timeout,
-};
+use tokio::{runtime::Handle, sync::oneshot, time::timeout};
 
 use super::{
     clock,
     directory::Directory,
     errors,
     owner::StoredOwner,
+    pool::Pool,
     presence::Presence,
     recovery,
     shard::Access,
@@ -32,9 +28,6 @@ use crate::{
     types::{error::StoreError, key::Key},
     util::{sync::Mutex, sys},
 };
-
-/// How many operations of one [`Lane`] run at a time. Each takes a thread, and up to two descriptors.
-const LANE_WIDTH: usize = 16;
 
 /// Completion records have their own lane, so that a burst of their syncs does not make other operations time out.
 #[derive(Clone, Copy)]
@@ -55,7 +48,7 @@ struct Threads {
     worker: Sender<Message>,
     background: Handle,
     presence: Arc<Presence>,
-    lanes: [Arc<Semaphore>; 2],
+    lanes: [Pool; 2],
 }
 
 /// A guard keeps its store alive, and a forked child never drops its parent's value, so this happens after the last
@@ -114,19 +107,12 @@ impl Client {
         limit: Duration,
         operation: impl Fn(&Directory) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
-        let (background, lane) = self.with_threads(|threads| {
-            Ok((threads.background.clone(), Arc::clone(&threads.lanes[lane as usize])))
-        })?;
         let (directory, (reply, response)) = (Arc::clone(&self.directory), oneshot::channel());
-        // A task waits for the turn, because a caller that is not polled would keep it from the others.
-        background.spawn(async move {
-            let turn = lane.acquire_owned().await;
-            tokio::task::spawn_blocking(move || {
-                let result = recovery::with_repair(&directory, || operation(&directory));
-                drop(turn);
-                let _ = reply.send(result);
-            });
-        });
+        let job = move || drop(reply.send(recovery::with_repair(&directory, || operation(&directory))));
+        let background = self.with_threads(|threads| {
+            threads.lanes[lane as usize].run(Box::new(job)).map_err(StoreError::no_thread)?;
+            Ok(threads.background.clone())
+        })?;
         self.response(&background, limit, response).await
     }
 
@@ -179,16 +165,17 @@ impl Client {
         let mut threads = self.threads.lock();
         using(match threads.own() {
             Some(threads) => threads,
-            none => none.insert(self.start_threads().map_err(errors::no_thread)?),
+            none => none.insert(self.start_threads()?),
         })
     }
 
-    fn start_threads(&self) -> std::io::Result<Threads> {
+    fn start_threads(&self) -> Result<Threads, StoreError> {
+        let background = background_runtime().map_err(StoreError::no_thread)?;
         let (directory, queued, presence) =
             (Arc::clone(&self.directory), Arc::clone(&self.queued), Presence::new());
-        let worker = Worker::start(directory, queued, Arc::clone(&presence), self.response_timeout)?;
-        let lanes = array::from_fn(|_| Arc::new(Semaphore::new(LANE_WIDTH)));
-        Ok(Threads { worker, background: background_runtime()?, presence, lanes })
+        let worker = Worker::start(directory, queued, Arc::clone(&presence), self.response_timeout)
+            .map_err(StoreError::no_thread)?;
+        Ok(Threads { worker, background, presence, lanes: Default::default() })
     }
 }
 

@@ -63,7 +63,10 @@ pub(super) fn diagnose(directory: &Directory, timeout: Duration) -> Vec<Check> {
         Err(error) => return vec![broken(CheckSubject::Directory, error)],
     };
     // The directory may not exist yet, so the store must not remember this lookup.
-    let location = Location::of(&directory.root);
+    let location = match Location::of(&directory.root) {
+        Ok(location) => location,
+        Err(error) => return vec![broken(CheckSubject::FileSystem, error)],
+    };
     let Scope { path, file_system, risks: mut checks } = Scope::of(&location);
     #[cfg(unix)]
     if checks.iter().all(|check| check.subject != CheckSubject::Directory) {
@@ -89,7 +92,8 @@ pub(super) fn diagnose(directory: &Directory, timeout: Duration) -> Vec<Check> {
                        a disk if you use `once`";
         checks.push(Check::new(CheckSubject::Persistence, CheckState::Weak, finding));
     }
-    checks.push(check_takeover(&location, has_effective_locks));
+    let takeover = check_takeover(&location, has_effective_locks);
+    checks.push(takeover.unwrap_or_else(|error| broken(CheckSubject::Takeover, error)));
     let deadline = Instant::now() + timeout;
     let failures = (0..=u8::MAX).filter_map(|number| check_shard(directory, number, deadline, timeout).err());
     checks.extend(failures.map(|error| broken(CheckSubject::Files, error)));
@@ -110,13 +114,13 @@ pub(super) fn diagnose(directory: &Directory, timeout: Duration) -> Vec<Check> {
     checks
 }
 
-fn check_takeover(location: &Location, has_effective_locks: bool) -> Check {
-    let obstacle = Obstacle::at(location).or((!has_effective_locks).then_some(Obstacle::IneffectiveLocks));
+fn check_takeover(location: &Location, has_effective_locks: bool) -> Result<Check, StoreError> {
+    let obstacle = Obstacle::at(location)?.or((!has_effective_locks).then_some(Obstacle::IneffectiveLocks));
     let (state, finding) = match obstacle {
         Some(obstacle) => (CheckState::Weak, obstacle.to_string()),
         None => (CheckState::Ok, "the locks of a dead process are free at once".to_owned()),
     };
-    Check::new(CheckSubject::Takeover, state, finding)
+    Ok(Check::new(CheckSubject::Takeover, state, finding))
 }
 
 /// Reads the completion records until `deadline`. Returns each shard's first error, and whether the time was enough.

@@ -22,6 +22,7 @@ use crate::{
     telemetry::events,
     types::{error::StoreError, key::Key},
     util::{
+        shortage::{if_available, is_shortage},
         sync::Mutex,
         sys::{self, HashMap},
     },
@@ -82,13 +83,14 @@ impl Directory {
         }
     }
 
-    /// Returns where the directory was at the first call, which must come after [`prepare`](Self::prepare).
-    pub(super) fn location(&self) -> &Location {
-        self.location.get().unwrap_or_else(|| {
-            // The lookup stays outside `get_or_init`, where a child that is forked meanwhile would wait forever.
-            let location = Location::of(&self.root);
-            self.location.get_or_init(|| location)
-        })
+    /// Returns where the directory was when it was [prepared](Self::prepare). Do not call this earlier.
+    pub(super) fn location(&self) -> Result<&Location, StoreError> {
+        if let Some(location) = self.location.get() {
+            return Ok(location);
+        }
+        // The lookup stays outside `get_or_init`, where a child that is forked meanwhile would wait forever.
+        let location = Location::of(&self.root)?;
+        Ok(self.location.get_or_init(|| location))
     }
 
     pub(super) fn version_file(&self) -> PathBuf {
@@ -157,6 +159,8 @@ impl Directory {
         } else if !self.root.is_dir() {
             return Err(errors::missing_directory(&self.root));
         }
+        // Without the location, leases would get no mark, and could not be taken over.
+        self.location()?;
         let _ = self.is_prepared.set(());
         Ok(())
     }
@@ -167,7 +171,11 @@ impl Directory {
         let Some(known) = self.anchor.if_restorable(&self.root) else { return false };
         let had_shards = self.root.join(SHARDS).exists();
         if platform::create_private_directory(&self.root).is_ok() {
-            let _ = platform::copy_access(&known, &self.root);
+            if platform::copy_access(&known, &self.root).is_err_and(|error| is_shortage(&error)) {
+                // The next attempt would keep this directory, whose mode locks the other users out.
+                let _ = fs::remove_dir(&self.root);
+                return false;
+            }
             let _ = self.root.parent().map(platform::sync_directory);
         }
         let is_restored = self.check_version().and_then(|has_version| self.create(has_version)).is_ok();
@@ -223,13 +231,15 @@ impl Directory {
     /// Checks that another program does not keep its files in `shards`. After a reboot, they would be taken for
     /// damaged shards, and overwritten.
     fn check_is_unused(&self) -> Result<(), StoreError> {
-        for file in fs::read_dir(self.root.join(SHARDS)).into_iter().flatten().flatten() {
+        let shards = self.root.join(SHARDS);
+        let files = if_available(fs::read_dir(&shards).and_then(Iterator::collect::<Result<Vec<_>, _>>));
+        for file in files.map_err(|error| errors::io("list", &shards, error))?.unwrap_or_default() {
             let mut start = [0; MAGIC.len()];
             match File::open(file.path()).and_then(|mut file| file.read_exact(&mut start)) {
                 Ok(()) if start == MAGIC => {}
                 // Windows lets nobody read a shard that a faster process has locked.
                 Err(error) if platform::is_in_use(&error) => {}
-                Err(error) if platform::is_out_of_descriptors(&error) => {
+                Err(error) if is_shortage(&error) => {
                     return Err(errors::io("open", &file.path(), error));
                 }
                 _ => return Err(errors::foreign_file(&file.path())),

@@ -3,7 +3,10 @@
 use std::{io, path::Path, time::Duration};
 
 use super::platform;
-use crate::types::error::{StoreError, StoreErrorKind};
+use crate::{
+    types::error::{StoreError, StoreErrorKind},
+    util::shortage,
+};
 
 const IN_USE: &str = "; another program, such as a virus scanner, may have the file open";
 
@@ -76,7 +79,11 @@ pub(super) fn may_be_in_use(error: &StoreError) -> bool {
 }
 
 pub(super) fn is_out_of_descriptors(error: &StoreError) -> bool {
-    error.cause().is_some_and(platform::is_out_of_descriptors)
+    error.cause().is_some_and(shortage::is_out_of_descriptors)
+}
+
+pub(super) fn is_shortage(error: &StoreError) -> bool {
+    error.cause().is_some_and(shortage::is_shortage)
 }
 
 /// Adds the fix to an error about permissions in the lock directory `root`.
@@ -207,8 +214,4 @@ pub(super) fn stalled(directory: &Path) -> StoreError {
         directory.display()
     );
     StoreError::new(StoreErrorKind::TimedOut, detail)
-}
-
-pub(super) fn no_thread(error: io::Error) -> StoreError {
-    StoreError::new(StoreErrorKind::Unreachable, "failed to start the background thread").with_source(error)
 }

@@ -4,14 +4,15 @@
 //! lasts for that operation. A lease is a row in the shard, and expires by the wall clock or ends with its process.
 //!
 //! The modules, from the top down:
-//! - [`client`] sends operations to the [`worker`] thread, which also polls for each waiter's [`watch`].
+//! - [`client`] sends operations to the [`worker`] thread, which also polls for each waiter's [`watch`]. Slow
+//!   operations that need no lock run in a [`pool`].
 //! - [`diagnose`] checks the directory, and `sharing` its permissions.
 //! - [`recovery`] repairs a directory that is full, or that a cleaner has emptied.
 //! - [`state`] is a shard in memory, and [`shard`] is its file.
 //! - [`takeover`] removes the leases of dead processes, whose death [`presence`] proves.
 //! - [`records`] has the completion records, and [`reservations`] protects fencing tokens from a power failure.
 //! - [`directory`] has the layout, and creates files. Its [`anchor`] shows whether it was deleted.
-//! - [`mounts`] finds the directory's file system.
+//! - [`mounts`] finds the directory's file system, and [`boot`] identifies the current boot.
 //! - [`format`](mod@format) has the files' bytes, with their [`owner`] tokens and the times of the [`clock`].
 //! - [`url`], [`errors`] and [`platform`] are self-contained.
 
@@ -43,6 +44,7 @@ use crate::{
 };
 
 mod anchor;
+mod boot;
 mod client;
 mod clock;
 mod diagnose;
@@ -52,6 +54,7 @@ mod format;
 mod mounts;
 mod owner;
 mod platform;
+mod pool;
 mod presence;
 mod records;
 mod recovery;
@@ -112,7 +115,7 @@ async fn probe(client: Arc<Client>, is_observer: bool) -> Result<(), StoreError>
                 staged => drop(staged?.lock()?),
             }
         }
-        Ok(Scope::of(directory.location()))
+        Ok(Scope::of(directory.location()?))
     };
     let Scope { path, file_system, risks } = client.run_unlocked(check).await?;
     let path = path.display().to_string();

@@ -3,9 +3,12 @@
 //! A store looks its mount up once, in `/proc/self/mountinfo`, or with `statfs` on macOS.
 
 use std::{
-    fs,
+    fs, io,
     path::{Component, Path, PathBuf, Prefix},
 };
+
+use super::errors;
+use crate::{types::error::StoreError, util::shortage::if_available};
 
 /// File systems on which locks may not exclude the other processes that see the same files.
 const REMOTE: [&str; 16] = [
@@ -36,14 +39,20 @@ pub(super) struct Location {
 
 impl Location {
     /// Finds the directory, or the place where it would be created.
-    pub(super) fn of(root: &Path) -> Self {
-        let resolved = root
-            .canonicalize()
-            .ok()
-            .or_else(|| Some(root.parent()?.canonicalize().ok()?.join(root.file_name()?)));
-        let path = resolved.unwrap_or_else(|| root.to_owned());
-        Self { mount: Mount::of(&path), path }
+    pub(super) fn of(root: &Path) -> Result<Self, StoreError> {
+        let failed = |error| errors::io("find the file system of", root, error);
+        let path = resolve(root).map_err(failed)?;
+        Ok(Self { mount: Mount::of(&path).map_err(failed)?, path })
     }
+}
+
+/// Resolves the symbolic links of a directory, or those of its parent if the directory does not exist.
+fn resolve(root: &Path) -> io::Result<PathBuf> {
+    if let Some(path) = if_available(root.canonicalize())? {
+        return Ok(path);
+    }
+    let Some((parent, name)) = root.parent().zip(root.file_name()) else { return Ok(root.to_owned()) };
+    Ok(if_available(parent.canonicalize())?.map_or_else(|| root.to_owned(), |parent| parent.join(name)))
 }
 
 /// The mount that has a directory.
@@ -64,16 +73,17 @@ impl Mount {
     }
 
     /// Returns the mount that has this canonical path, if the system reports it.
-    fn of(path: &Path) -> Option<Self> {
+    fn of(path: &Path) -> io::Result<Option<Self>> {
         if let Some(Component::Prefix(prefix)) = path.components().next() {
-            return matches!(prefix.kind(), Prefix::UNC(..) | Prefix::VerbatimUNC(..))
-                .then(|| Self::new("smb".to_owned()));
+            let is_share = matches!(prefix.kind(), Prefix::UNC(..) | Prefix::VerbatimUNC(..));
+            return Ok(is_share.then(|| Self::new("smb".to_owned())));
         }
         #[cfg(target_os = "macos")]
         if let Some(mount) = path.ancestors().find_map(Self::from_statfs) {
-            return Some(mount);
+            return Ok(Some(mount));
         }
-        Self::find(&String::from_utf8_lossy(&fs::read("/proc/self/mountinfo").ok()?), path)
+        let mountinfo = if_available(fs::read("/proc/self/mountinfo"))?;
+        Ok(mountinfo.and_then(|mountinfo| Self::find(&String::from_utf8_lossy(&mountinfo), path)))
     }
 
     #[cfg(target_os = "macos")]

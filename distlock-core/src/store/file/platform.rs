@@ -1,55 +1,17 @@
-//! What differs between operating systems: permissions, files in use, syncing a directory, and identifying the boot.
+//! What differs between operating systems: permissions, files in use, and syncing a directory.
 
-use std::{
-    fs, io,
-    path::Path,
-    sync::LazyLock,
-    time::{Duration, SystemTime},
-};
-
-use uuid::Uuid;
+use std::{fs, io, path::Path};
 
 #[cfg(not(unix))]
 pub(super) use other::{
-    copy_access, create_private_directory, deleted_at, describe_owner, inode, is_out_of_descriptors,
-    is_same_file, is_world_writable, may_have_name, spare_descriptor, sync_directory,
+    copy_access, create_private_directory, deleted_at, describe_owner, inode, is_same_file,
+    is_world_writable, may_have_name, spare_descriptor, sync_directory,
 };
 #[cfg(unix)]
 pub(super) use unix::{
-    copy_access, create_private_directory, deleted_at, describe_owner, inode, is_out_of_descriptors,
-    is_same_file, is_world_writable, may_have_name, spare_descriptor, sync_directory,
+    copy_access, create_private_directory, deleted_at, describe_owner, inode, is_same_file,
+    is_world_writable, may_have_name, spare_descriptor, sync_directory,
 };
-
-/// Returns the random ID that Linux generates at each boot, or the nil UUID on other systems.
-pub(super) fn boot_id() -> Uuid {
-    static ID: LazyLock<Uuid> = LazyLock::new(|| {
-        let text = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-        Uuid::try_parse(text.trim()).unwrap_or_default()
-    });
-    *ID
-}
-
-/// Returns whether equal [boot IDs](boot_id) show that two processes share a kernel's file locks. Only Linux has
-/// sandboxes with separate ones, so the nil ID is enough elsewhere.
-pub(super) fn can_compare_boots() -> bool {
-    !cfg!(target_os = "linux") || !boot_id().is_nil()
-}
-
-/// Returns when the machine booted, if the system reports it.
-pub(super) fn boot_time() -> Option<SystemTime> {
-    SystemTime::now().checked_sub(uptime()?)
-}
-
-#[cfg(any(target_os = "linux", target_os = "android"))]
-fn uptime() -> Option<Duration> {
-    // Not `/proc/uptime`, which some containers replace with their own age.
-    rustix::time::clock_gettime(rustix::time::ClockId::Boottime).try_into().ok()
-}
-
-#[cfg(not(any(target_os = "linux", target_os = "android")))]
-fn uptime() -> Option<Duration> {
-    None
-}
 
 /// Returns whether Windows denied an operation because of another handle's sharing mode or file lock.
 pub(super) fn is_in_use(error: &io::Error) -> bool {
@@ -83,7 +45,7 @@ mod unix {
     use std::{
         fs::{self, File, Metadata},
         io,
-        os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, fchown},
+        os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, fchown, lchown},
         path::Path,
         time::{Duration, SystemTime, UNIX_EPOCH},
     };
@@ -96,9 +58,9 @@ mod unix {
         fs::DirBuilder::new().mode(0o700).create(path)?;
         if let Some(Ok(parent)) = path.parent().map(fs::metadata)
             && parent.mode() & STICKY == 0
-            && let Ok((directory, _)) = open_created(path)
         {
-            let _ = fchown(directory, Some(parent.uid()), Some(parent.gid()));
+            // This needs no descriptor, and does not follow a link that has replaced the directory.
+            let _ = lchown(path, Some(parent.uid()), Some(parent.gid()));
         }
         Ok(())
     }
@@ -146,15 +108,8 @@ mod unix {
         File::open("/dev/null").ok()
     }
 
-    pub(in crate::store::file) fn is_out_of_descriptors(error: &io::Error) -> bool {
-        // Every Unix has these numbers.
-        const ENFILE: i32 = 23;
-        const EMFILE: i32 = 24;
-        matches!(error.raw_os_error(), Some(ENFILE | EMFILE))
-    }
-
-    pub(in crate::store::file) fn inode(file: &File) -> Option<u64> {
-        file.metadata().ok().map(|metadata| metadata.ino())
+    pub(in crate::store::file) fn inode(file: &File) -> io::Result<u64> {
+        file.metadata().map(|metadata| metadata.ino())
     }
 
     pub(in crate::store::file) fn may_have_name(file: &File) -> bool {
@@ -202,13 +157,9 @@ mod other {
         None
     }
 
-    pub(in crate::store::file) fn is_out_of_descriptors(_error: &io::Error) -> bool {
-        false
-    }
-
     /// std has no stable way to identify a file on Windows.
-    pub(in crate::store::file) fn inode(_file: &fs::File) -> Option<u64> {
-        Some(0)
+    pub(in crate::store::file) fn inode(_file: &fs::File) -> io::Result<u64> {
+        Ok(0)
     }
 
     pub(in crate::store::file) fn may_have_name(_file: &fs::File) -> bool {

@@ -25,7 +25,7 @@ use std::{
 
 use tokio::time::Instant;
 
-use super::{clock, directory::Directory, errors, format::Mark, mounts::Location, platform};
+use super::{boot, clock, directory::Directory, errors, format::Mark, mounts::Location, platform};
 use crate::{
     telemetry::events,
     types::error::StoreError,
@@ -56,13 +56,14 @@ pub(super) enum Obstacle<'a> {
 
 impl<'a> Obstacle<'a> {
     /// Returns the obstacle that shows without locking a file, if there is one.
-    pub(super) fn at(location: &'a Location) -> Option<Self> {
-        match &location.mount {
-            _ if !platform::can_compare_boots() => Some(Self::NoBootId),
+    pub(super) fn at(location: &'a Location) -> Result<Option<Self>, StoreError> {
+        Ok(match &location.mount {
+            // Only Linux has sandboxes with separate file locks, so the nil ID is enough elsewhere.
+            _ if cfg!(target_os = "linux") && boot::id()?.is_nil() => Some(Self::NoBootId),
             Some(mount) => mount.is_remote.then_some(Self::Remote { file_system: &mount.file_system }),
             // Windows only reports a mount for a network path, and other systems may report none at all.
             None => cfg!(target_os = "linux").then_some(Self::UnknownFileSystem),
-        }
+        })
     }
 }
 
@@ -88,8 +89,9 @@ impl fmt::Display for Obstacle<'_> {
 }
 
 /// Returns whether the store offers and accepts proof of death.
-fn uses_proof(directory: &Directory) -> bool {
-    !directory.has_ineffective_locks.load(Ordering::Relaxed) && Obstacle::at(directory.location()).is_none()
+fn uses_proof(directory: &Directory) -> Result<bool, StoreError> {
+    Ok(!directory.has_ineffective_locks.load(Ordering::Relaxed)
+        && Obstacle::at(directory.location()?)?.is_none())
 }
 
 /// One store's file in `alive/`.
@@ -126,15 +128,9 @@ impl Presence {
     pub(super) fn prepare(&self, directory: &Directory) -> Option<Mark> {
         let mut inner = self.0.lock();
         if !inner.is_final && inner.checked_at.is_none_or(|at| at.elapsed() >= CHECK_INTERVAL) {
-            inner.checked_at = Some(std::time::Instant::now());
-            if uses_proof(directory) && !inner.file.as_ref().is_some_and(|own| own.path.exists()) {
-                if let Some(old) = mem::replace(&mut inner.file, OwnFile::create(directory).ok().flatten()) {
-                    old.delete();
-                }
-                // Creating the file has tested the file locks, on which the sweep relies too.
-                if uses_proof(directory) {
-                    sweep(&directory.alive());
-                }
+            // After a shortage, the very next request tries again, so that its lease gets a mark.
+            if !inner.ensure_file(directory).is_err_and(|error| errors::is_shortage(&error)) {
+                inner.checked_at = Some(std::time::Instant::now());
             }
         }
         inner.file.as_ref().map(|own| own.mark)
@@ -165,6 +161,24 @@ impl Presence {
     }
 }
 
+impl Inner {
+    fn ensure_file(&mut self, directory: &Directory) -> Result<(), StoreError> {
+        if !uses_proof(directory)? || self.file.as_ref().is_some_and(|own| own.path.exists()) {
+            return Ok(());
+        }
+        if let Some(old) = self.file.take() {
+            old.delete();
+        }
+        let created = OwnFile::create(directory);
+        // Creating the file has tested the file locks, on which the sweep relies too. A full disk needs the sweep most.
+        if uses_proof(directory)? {
+            sweep(&directory.alive());
+        }
+        self.file = created?;
+        Ok(())
+    }
+}
+
 impl OwnFile {
     /// Returns `None` if the file turns out not to be locked.
     fn create(directory: &Directory) -> Result<Option<Self>, StoreError> {
@@ -173,8 +187,9 @@ impl OwnFile {
         // The file is locked before it gets its name, so nobody ever finds it unlocked.
         let staged = directory.stage(&[])?;
         let file = staged.lock()?;
+        let inode = platform::inode(&file).map_err(|error| errors::io("inspect", staged.path(), error))?;
+        let mark = Mark { boot: boot::id()?, id, inode };
         staged.replace(&path)?;
-        let mark = Mark { boot: platform::boot_id(), id, inode: platform::inode(&file).unwrap_or_default() };
         let own = Self { file, path, mark, kept_until: clock::now() };
         let tested = is_locked(&own.path);
         if matches!(tested, Ok(true)) {
@@ -183,7 +198,7 @@ impl OwnFile {
         own.delete();
         tested?;
         directory.has_ineffective_locks.store(true, Ordering::Relaxed);
-        let path = directory.location().path.display().to_string();
+        let path = directory.location()?.path.display().to_string();
         events::unsafe_lock_directory(&path, &Obstacle::IneffectiveLocks.to_string());
         Ok(None)
     }
@@ -204,13 +219,13 @@ fn file_name(id: u64) -> String {
 /// Returns whether every process that had the marked file open has certainly ended.
 pub(super) fn has_ended(directory: &Directory, mark: Mark) -> bool {
     // A sandbox with its own boot ID may have its own file locks too, and would find every file unlocked.
-    if mark.boot != platform::boot_id() || !uses_proof(directory) {
+    if !boot::id().is_ok_and(|boot| boot == mark.boot) || !uses_proof(directory).unwrap_or(false) {
         return false;
     }
     let path = directory.alive().join(file_name(mark.id));
     let Some(file) = open_if_unlocked(&path) else { return false };
     // A copy of the directory has unlocked files with the same names.
-    let is_original = platform::inode(&file) == Some(mark.inode);
+    let is_original = platform::inode(&file).is_ok_and(|inode| inode == mark.inode);
     // A store that was dropped has deleted its file just before closing it. Windows can list a deleted file until its
     // last handle is closed, but does not open it.
     drop(file);

@@ -9,9 +9,9 @@ use std::{fs, path::PathBuf, sync::atomic::Ordering};
 use uuid::Uuid;
 
 use super::{
-    clock,
+    boot, clock,
     directory::{self, Directory},
-    errors, platform,
+    errors,
 };
 use crate::types::error::StoreError;
 
@@ -42,23 +42,24 @@ fn floor_of(all: &[Reservation]) -> u64 {
 /// locked would hold up the renewals of other keys.
 pub(super) fn upcoming(directory: &Directory) -> Option<u64> {
     let token = clock::to_micros(clock::now()).saturating_add(AHEAD);
-    (!is_covered(directory, token)).then_some(token)
+    // `cover` reports the error.
+    (!is_covered(directory, token).unwrap_or(false)).then_some(token)
 }
 
 /// A system that does not identify its boots has no reservations.
-fn is_covered(directory: &Directory, token: u64) -> bool {
-    token <= directory.reserved_up_to.load(Ordering::Acquire) || platform::boot_id().is_nil()
+fn is_covered(directory: &Directory, token: u64) -> Result<bool, StoreError> {
+    Ok(token <= directory.reserved_up_to.load(Ordering::Acquire) || boot::id()?.is_nil())
 }
 
 /// Reserves the tokens up to `token`.
 pub(super) fn cover(directory: &Directory, token: u64) -> Result<(), StoreError> {
-    if is_covered(directory, token) {
+    if is_covered(directory, token)? {
         return Ok(());
     }
     directory.prepare()?;
     // Rounded, so that all processes use the same file.
     let limit = (token - token % BATCH).saturating_add(BATCH);
-    let name = directory.root.join(format!("fence-{limit}-{}", platform::boot_id().simple()));
+    let name = directory.root.join(format!("fence-{limit}-{}", boot::id()?.simple()));
     directory.stage(&[])?.link_unless_exists(&name)?;
     directory::sync(&directory.root)?;
     directory.reserved_up_to.fetch_max(limit, Ordering::Release);
@@ -72,11 +73,12 @@ pub(super) fn cover(directory: &Directory, token: u64) -> Result<(), StoreError>
 }
 
 fn list(directory: &Directory) -> Result<Vec<Reservation>, StoreError> {
+    let this_boot = boot::id()?;
     let files = fs::read_dir(&directory.root).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     let parse = |file: fs::DirEntry| {
         let name = file.file_name();
         let (limit, boot) = name.to_str()?.strip_prefix("fence-")?.split_once('-')?;
-        let is_of_this_boot = Uuid::try_parse(boot).ok()? == platform::boot_id();
+        let is_of_this_boot = Uuid::try_parse(boot).ok()? == this_boot;
         Some(Reservation { path: file.path(), limit: limit.parse().ok()?, is_of_this_boot })
     };
     Ok(files

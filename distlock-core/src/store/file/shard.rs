@@ -13,11 +13,13 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use uuid::Uuid;
+
 use super::{
+    boot,
     directory::Directory,
     errors,
     format::{self, Header, Invalid, checksum},
-    platform,
 };
 use crate::types::error::StoreError;
 
@@ -91,7 +93,8 @@ impl Shard {
     /// Replaces the contents, and unlocks the shard. After an error, the shard is still intact.
     pub(super) fn write(self, contents: &Contents) -> Result<(), StoreError> {
         let Some(file) = &self.file else { return Ok(()) };
-        write(file, self.header, contents).map_err(|error| errors::io("write", &self.path, error))
+        write(file, self.header, boot::id()?, contents)
+            .map_err(|error| errors::io("write", &self.path, error))
     }
 }
 
@@ -109,7 +112,7 @@ fn open(directory: &Directory, path: &Path, access: Access) -> Result<Option<Fil
     let opened = match open() {
         Err(error) if error.kind() == ErrorKind::NotFound && access == Access::Write => {
             // A shard has a header from the start, so that an empty file is recognised as damage.
-            directory.stage(&Header::empty(platform::boot_id(), 0).encode())?.link_unless_exists(path)?;
+            directory.stage(&Header::empty(boot::id()?, 0).encode())?.link_unless_exists(path)?;
             open()
         }
         Err(error) if error.kind() == ErrorKind::NotFound && directory.root.is_dir() => return Ok(None),
@@ -127,6 +130,8 @@ fn read_current(
     file: &File,
     path: &Path,
 ) -> Result<(Option<Header>, Contents), StoreError> {
+    let boot = boot::id()?;
+    let is_from_this_boot = |header: Header| !header.boot.is_nil() && header.boot == boot;
     match read(file).map_err(|error| errors::io("read", path, error))? {
         (Err(Invalid::Newer(version)), _) => Err(errors::newer_format(path, version)),
         (Ok(header), Some(mut body)) => {
@@ -141,10 +146,6 @@ fn read_current(
         }
         _ => Err(errors::damaged_shard(path)),
     }
-}
-
-fn is_from_this_boot(header: Header) -> bool {
-    !header.boot.is_nil() && header.boot == platform::boot_id()
 }
 
 /// Returns how far the shard's modification time is ahead of the clock, as on a machine that has booted without a
@@ -168,7 +169,7 @@ fn is_modified_before_boot(path: &Path) -> bool {
     // The caller overwrites the shard, which must not happen to the target of a stray link.
     let metadata = fs::symlink_metadata(path).ok().filter(fs::Metadata::is_file);
     let modified = metadata.and_then(|metadata| metadata.modified().ok());
-    let (Some(modified), Some(booted)) = (modified, platform::boot_time()) else { return false };
+    let (Some(modified), Some(booted)) = (modified, boot::time()) else { return false };
     // A machine without a hardware clock can boot with its clock behind the shard.
     modified < booted || modified > SystemTime::now() + CLOCK_TOLERANCE
 }
@@ -195,10 +196,15 @@ fn read(mut file: &File) -> io::Result<Parts> {
     Ok((Ok(header), (checksum(&body) == header.body_checksum).then_some(body)))
 }
 
-fn write(mut file: &File, old: Option<Header>, Contents { fence, body, .. }: &Contents) -> io::Result<()> {
+fn write(
+    mut file: &File,
+    old: Option<Header>,
+    boot: Uuid,
+    Contents { fence, body, .. }: &Contents,
+) -> io::Result<()> {
     let mut write_at =
         |offset, bytes: &[u8]| file.seek(SeekFrom::Start(offset)).and_then(|_| file.write_all(bytes));
-    let empty = Header::empty(platform::boot_id(), *fence);
+    let empty = Header::empty(boot, *fence);
     if old.is_none() {
         // The header goes first, because any write makes the file look as if it were from this boot.
         write_at(0, &empty.encode())?;

@@ -1,6 +1,6 @@
 //! The error type of store operations.
 
-use std::{error::Error as StdError, fmt, sync::Arc, time::Duration};
+use std::{error::Error as StdError, fmt, io, sync::Arc, time::Duration};
 
 use super::write_with_sources;
 
@@ -132,6 +132,9 @@ pub enum StoreErrorKind {
     /// `127.0.0.1` inside a container is the container itself. If the connection attempt times out, a
     /// firewall may be dropping the packets. If a Redis server closes every new connection, it may require
     /// TLS, may have reached `maxclients`, or may be another kind of server.
+    ///
+    /// The process may also be out of file descriptors or threads. A call that cannot start distlock's background
+    /// thread fails immediately, even with `wait`.
     Unreachable,
     /// The connection was lost. The command may have been executed, unless
     /// [`outcome_unknown`](StoreError::outcome_unknown) returns `false`.
@@ -260,6 +263,15 @@ impl StoreError {
 
     pub(crate) fn panicked() -> Self {
         Self::new(StoreErrorKind::Nonsense, "the store panicked")
+    }
+
+    /// Creates the error for a thread or a runtime that failed to start. The next attempt may succeed.
+    pub(crate) fn no_thread(error: io::Error) -> Self {
+        let detail = format!(
+            "failed to start the background thread: {error}; retry, or raise the process's limit on threads or \
+             open files"
+        );
+        Self::new(StoreErrorKind::Unreachable, detail).with_source(error)
     }
 
     pub(crate) fn shut_down() -> Self {
