@@ -23,16 +23,17 @@ use crate::{
     engine::{keeper::Keeper, state::Phase},
     guard::{LockGuard, inherit_context},
     telemetry::events,
-    types::{
-        error::{LockError, StoreError, StoreErrorKind},
-        options::misuse,
-    },
+    types::error::{LockError, StoreError, StoreErrorKind},
     util::sys,
 };
 
 /// How long a clone of the guard may keep the key after its term without a warning. An aborted task or a short blocking
 /// call drops its clone just after the term, which is no mistake.
 const CLONE_GRACE_PERIOD: Duration = Duration::from_secs(5);
+
+/// How often a candidate retries starting the background thread. No token can signal a drain until then, so this does not
+/// back off.
+const START_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The user's function.
 pub(super) type Leader =
@@ -45,15 +46,14 @@ impl Election {
     pub(super) fn run_in_task(self, leader: Leader) -> BoxFuture<'static, Result<(), LockError>> {
         Box::pin(async move {
             let key = self.request.name.clone();
-            // Without a runtime, or without its timers, this fails as `campaign` does.
-            let keeper = self.request.manager.keeper().map_err(|error| misuse(&key, error.to_string()));
+            let keeper = self.wait_for_keeper().await;
             let keeper =
                 keeper.inspect_err(|error| events::campaign_abandoned(error, self.request.template))?;
             // A drain sets its phase before it looks for keepers. So either it cancels this keeper's token, or this
             // call sees the phase.
-            if keeper.manager.has_reached(Phase::Draining) {
+            let Some(keeper) = keeper.filter(|keeper| !keeper.manager.has_reached(Phase::Draining)) else {
                 return Ok(());
-            }
+            };
             let stop = keeper.draining.child_token();
             let _stop_on_drop = StopOnDrop { guard: Some(stop.clone().drop_guard()), keeper };
             match sys::spawn_here(inherit_context(self.run_terms(leader, stop))).await {
@@ -66,6 +66,22 @@ impl Election {
                 }
             }
         })
+    }
+
+    /// Returns the current runtime's keeper once the background thread has started, or `None` if a drain begins first.
+    async fn wait_for_keeper(&self) -> Result<Option<Keeper>, LockError> {
+        loop {
+            match self.request.manager.keeper(&self.request.name) {
+                Ok(keeper) => return Ok(Some(keeper)),
+                Err(LockError::Store { source, .. }) if source.kind() == StoreErrorKind::ShutDown => {
+                    return Ok(None);
+                }
+                Err(LockError::Store { source, .. }) if self.campaign_errors.record_error(&source) => {}
+                // Without a runtime, or without its timers, this fails as `campaign` does.
+                Err(error) => return Err(error),
+            }
+            sleep(START_RETRY_DELAY).await;
+        }
     }
 
     /// Campaigns and leads until `stop` is cancelled.

@@ -10,6 +10,7 @@ use crate::store::password::{PasswordCallback, PostgresLogin};
 #[cfg(feature = "redis")]
 use crate::store::redis::settings::{RedisSettings, Security};
 use crate::{
+    engine::keeper::Keeper,
     store::{
         MemoryStore, QuorumStore, Store,
         factory::{Opened, Probe, StoreFactory},
@@ -519,7 +520,8 @@ impl LockManagerBuilder {
     ///
     /// # Errors
     /// Returns [`LockError::Config`] if the URL is missing or invalid, the namespace has unbalanced or empty
-    /// braces, the owner label is invalid, or a setting is out of range.
+    /// braces, the owner label is invalid, or a setting is out of range. Returns a transient [`LockError::Store`] if the
+    /// process has no file descriptor to spare for reading a certificate.
     ///
     /// # Examples
     /// ```no_run
@@ -541,7 +543,8 @@ impl LockManagerBuilder {
     ///
     /// # Errors
     /// - Any error of [`build`](Self::build).
-    /// - [`LockError::Store`] if the server is unreachable or does not respond.
+    /// - [`LockError::Store`] if the server is unreachable or does not respond, or if the background thread that renews
+    ///   leases cannot start.
     /// - [`LockError::Config`] if a server is unsupported, or if two Redlock addresses lead to the same
     ///   server.
     ///
@@ -557,6 +560,8 @@ impl LockManagerBuilder {
     /// ```
     pub async fn connect(self) -> Result<LockManager, LockError> {
         let (manager, probe) = self.assemble()?;
+        // Otherwise the thread would start with the first lock, when the process may have none to spare.
+        Keeper::renewal_runtime(manager.state()).map_err(|error| error.for_key(""))?;
         if let Some(probe) = probe {
             probe.await.map_err(|error| error.for_key(""))?;
         }

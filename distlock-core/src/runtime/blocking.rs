@@ -5,7 +5,6 @@
 //! the call returns.
 
 use std::{
-    io,
     panic::{AssertUnwindSafe, resume_unwind},
     sync::{Arc, mpsc},
     time::Duration,
@@ -14,7 +13,11 @@ use std::{
 use futures_util::FutureExt;
 use tokio::{runtime::Handle, sync::oneshot};
 
-use crate::{runtime::background_runtime, util::sync::Mutex};
+use crate::{
+    runtime::background_runtime,
+    types::error::{StoreError, StoreErrorKind},
+    util::sync::Mutex,
+};
 
 /// How long the chosen runtime has to start the task. A current-thread runtime might not be driven by any
 /// thread.
@@ -29,7 +32,7 @@ const START_TIMEOUT: Duration = Duration::from_millis(200);
 /// # Panics
 /// Panics in an async context, before running anything. Also propagates a panic of the future.
 #[track_caller]
-pub(crate) fn block_on<F>(chosen: Option<&Handle>, make: impl Fn() -> F) -> io::Result<F::Output>
+pub(crate) fn block_on<F>(chosen: Option<&Handle>, make: impl Fn() -> F) -> Result<F::Output, StoreError>
 where
     F: Future<Output: Send> + Send + 'static,
 {
@@ -38,7 +41,7 @@ where
         return Ok(output);
     }
     run_on(&background_runtime()?, Duration::MAX, make())
-        .ok_or_else(|| io::Error::other("the background thread has exited"))
+        .ok_or_else(|| StoreError::new(StoreErrorKind::ShutDown, "the background thread has exited"))
 }
 
 /// Returns the future's output, or `None` if the runtime shuts down first or does not start the task in time.

@@ -18,6 +18,7 @@ mod per_runtime;
 #[cfg(feature = "redis")]
 pub(crate) use attempts::Attempts;
 pub(crate) use background::background_runtime;
+pub use background::current_thread_runtime;
 #[cfg(feature = "redis")]
 pub(crate) use detached::detached;
 pub(crate) use per_runtime::PerRuntime;

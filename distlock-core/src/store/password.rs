@@ -79,7 +79,7 @@ impl PasswordCallback {
         let failed = |how: String| {
             StoreError::new(StoreErrorKind::Unavailable, format!("the password callback {how}"))
         };
-        let runtime = background_runtime().map_err(|error| failed(format!("could not start: {error}")))?;
+        let runtime = background_runtime()?;
         let task = runtime.spawn(async move { (self.0)().await });
         let handle = task.abort_handle();
         let _cancel = OnDrop(move || handle.abort());

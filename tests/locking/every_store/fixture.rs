@@ -47,7 +47,7 @@ impl Fixture {
         Self::Postgres(server, Some(pooler))
     }
 
-    pub(super) fn url(&self) -> String {
+    pub(crate) fn url(&self) -> String {
         match self {
             Self::Memory(_) => no_server(),
             Self::File(directory, _) => directory.lock_url(),

@@ -42,7 +42,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     engine::{
         lease::{Cleanup, Lease, OwnerState, Sent},
-        state::ManagerState,
+        state::{ManagerState, Phase},
         wait_queue::WaitQueues,
     },
     runtime::{PerRuntime, background_runtime},
@@ -103,7 +103,7 @@ impl Keeper {
     /// Returns the current runtime's keeper, and starts it on first use.
     ///
     /// # Errors
-    /// Fails if there is no current runtime, or if its timers are disabled.
+    /// Fails if there is no current runtime, if its timers are disabled, or if the background thread cannot start.
     pub(crate) fn for_current_runtime(
         manager: &Arc<ManagerState>,
         keepers: &Arc<Keepers>,
@@ -118,11 +118,28 @@ impl Keeper {
         keepers.get_or_create(|| Self::start(manager, keepers))
     }
 
+    /// Returns the runtime for a manager's renewals and overdue releases, and starts it on first use. Returns `None` if
+    /// they stay on the caller's runtime, as in a simulation, which is single-threaded.
+    ///
+    /// # Errors
+    /// Fails if the background thread cannot start. The caller's runtime is no substitute, because a task that blocks it
+    /// would lose its lease while it is still running.
+    pub(crate) fn renewal_runtime(manager: &ManagerState) -> Result<Option<Handle>, StoreError> {
+        if !manager.capabilities.any_runtime || sys::is_simulated() {
+            return Ok(None);
+        }
+        match background_runtime() {
+            // A transient error would keep a campaign retrying. No lease can exist yet, so no call is a nested one.
+            Err(_) if manager.has_reached(Phase::Draining) => Err(StoreError::shut_down()),
+            started => started.map(Some),
+        }
+    }
+
     /// Starts a keeper on the current runtime.
     ///
     /// # Errors
     /// Fails if the runtime's timers are disabled. The keeper's tasks would panic immediately, and every
-    /// lease would be lost.
+    /// lease would be lost. Also fails without a [runtime for renewals](Self::renewal_runtime).
     fn start(manager: &Arc<ManagerState>, keepers: &Arc<Keepers>) -> Result<Self, StoreError> {
         // tokio only reveals disabled timers by panicking.
         if catch_unwind(|| drop(sleep(Duration::ZERO))).is_err() {
@@ -131,6 +148,7 @@ impl Keeper {
             return Err(StoreError::new(StoreErrorKind::Refused, detail));
         }
         let runtime = Handle::current();
+        let background = Self::renewal_runtime(manager)?.unwrap_or_else(|| runtime.clone());
         let (wake_watcher, watcher) = manager.capabilities.any_runtime.then(|| mpsc::channel(1)).unzip();
         let state = Arc::new(KeeperState {
             manager: Arc::clone(manager),
@@ -156,18 +174,11 @@ impl Keeper {
         let closed = Arc::clone(&state);
         let release_all = Arc::clone(&state).release_all(OnDrop(move || closed.close()));
         sys::spawn(&runtime, telemetry::with_current_subscriber(release_all));
-        let background = || if manager.capabilities.any_runtime { background_runtime().ok() } else { None };
-        sys::spawn_on_background_thread(&runtime, background, Arc::clone(&state).renew_all());
+        sys::spawn(&background, Arc::clone(&state).renew_all());
         if let Some(wake) = watcher {
             sys::spawn(&runtime, Arc::clone(&state).renew_overdue());
-            sys::spawn_on_background_thread(
-                &runtime,
-                background,
-                telemetry::with_current_subscriber(KeeperState::release_overdue(
-                    Arc::downgrade(&state),
-                    wake,
-                )),
-            );
+            let release_overdue = KeeperState::release_overdue(Arc::downgrade(&state), wake);
+            sys::spawn(&background, telemetry::with_current_subscriber(release_overdue));
         }
         Ok(Self(Arc::new(LastHandle(state))))
     }

@@ -170,7 +170,7 @@ impl Client {
     }
 
     fn start_threads(&self) -> Result<Threads, StoreError> {
-        let background = background_runtime().map_err(StoreError::no_thread)?;
+        let background = background_runtime()?;
         let (directory, queued, presence) =
             (Arc::clone(&self.directory), Arc::clone(&self.queued), Presence::new());
         let worker = Worker::start(directory, queued, Arc::clone(&presence), self.response_timeout)

@@ -64,17 +64,6 @@ where
     spawn(&Handle::current(), future)
 }
 
-/// Spawns a task on the runtime that `own` returns. Falls back to the callers' runtime if `own` returns
-/// `None`, and in a simulation, which is single-threaded.
-pub(crate) fn spawn_on_background_thread(
-    callers: &Handle,
-    own: impl FnOnce() -> Option<Handle>,
-    future: impl Future<Output = ()> + Send + 'static,
-) {
-    let own = if is_simulated() { None } else { own() };
-    spawn(own.as_ref().unwrap_or(callers), future);
-}
-
 /// Whether this thread runs a simulation.
 pub(crate) fn is_simulated() -> bool {
     with_world(|_| ()).is_some()

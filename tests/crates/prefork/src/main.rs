@@ -6,6 +6,7 @@
 //! With `guard`, it prints what an inherited guard reports in a child.
 //! With `logging`, it prints what a child and its parent log when they drop a locked function.
 //! With `election`, it prints whether a child and its parent cancel a leader's token.
+//! With `shortage`, it prints whether children exit that can open no file, or start no thread.
 
 use std::time::Duration;
 
@@ -16,6 +17,8 @@ mod election;
 mod guard;
 mod inherited;
 mod logging;
+#[cfg(target_os = "linux")]
+mod shortage;
 
 const WORKERS: usize = 3;
 
@@ -26,6 +29,8 @@ fn main() {
         Some("guard") => guard::report(&url),
         Some("logging") => logging::report(&url),
         Some("election") => election::report(&url),
+        #[cfg(target_os = "linux")]
+        Some("shortage") => println!("all children exited: {}", shortage::children_exit(&url)),
         Some(ending) => {
             println!("all children exited: {}", inherited::children_exit(&url, ending == "drain"))
         }

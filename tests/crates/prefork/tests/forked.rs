@@ -100,3 +100,10 @@ fn a_child_cancels_no_token_of_an_inherited_election() {
     ];
     assert_eq!(Vec::from_iter(text.lines()), expected, "{}", String::from_utf8_lossy(&output.stderr));
 }
+
+#[test]
+#[cfg(target_os = "linux")]
+fn a_child_without_descriptors_or_threads_neither_panics_nor_hangs() {
+    prints(&["shortage"], "all children exited: true");
+    prints_on_files(&["shortage"], "all children exited: true");
+}

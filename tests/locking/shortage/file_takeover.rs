@@ -1,0 +1,81 @@
+//! What the file store reads from `/proc` once: the boot ID and the directory's mount.
+//!
+//! Each child exits while it holds `k` with a fencing token. Its parent then expects a free key and a reservation.
+
+use std::{env, fs, mem, process::Command};
+
+use distlock::LockManager;
+use test_support::TempDir;
+
+use super::{Child, NO_DESCRIPTOR, Shortage, TIMEOUT, assert_transient, builder, open_to_child};
+use crate::every_store::fixture::Fixture;
+
+async fn exit_as_holder(locks: LockManager) {
+    mem::forget((locks.lock("k").fenced().wait(TIMEOUT).acquire().await.unwrap(), locks));
+}
+
+async fn assert_takeover_and_reservation(directory: &TempDir) {
+    let names = fs::read_dir(directory.locks()).unwrap().map(|file| file.unwrap().file_name());
+    let names = Vec::from_iter(names);
+    assert!(names.iter().any(|name| name.to_string_lossy().starts_with("fence-")), "{names:?}");
+    let next = builder(&directory.lock_url()).connect().await.unwrap();
+    next.lock("k").run(async {}).await.unwrap();
+}
+
+async fn run_child(name: &str) {
+    let fixture = open_to_child(Fixture::file());
+    let Fixture::File(directory, _) = &fixture else { unreachable!() };
+    Child::unprivileged().run(&format!("{}::{name}", module_path!()), &directory.lock_url());
+    assert_takeover_and_reservation(directory).await;
+}
+
+#[tokio::test]
+async fn both_work_after_a_first_fenced_call_without_descriptors() {
+    let Some(url) = Child::url() else {
+        return run_child("both_work_after_a_first_fenced_call_without_descriptors").await;
+    };
+    // This starts the background thread, so that the call gets as far as the store.
+    let start = || LockManager::in_memory().lock("k").blocking_acquire().map(drop);
+    std::thread::spawn(start).join().unwrap().unwrap();
+    let locks = builder(&url).build().unwrap();
+    let shortage = Shortage::of_descriptors(0);
+    assert_transient(&locks.lock("first").fenced().run(async {}).await, NO_DESCRIPTOR);
+    drop(shortage);
+    exit_as_holder(locks).await;
+}
+
+/// The store's spare descriptor is enough for that call's shard, but not for a file in `alive/`.
+#[tokio::test]
+async fn both_work_immediately_after_a_first_write_without_descriptors() {
+    let Some(url) = Child::url() else {
+        return run_child("both_work_immediately_after_a_first_write_without_descriptors").await;
+    };
+    let locks = builder(&url).connect().await.unwrap();
+    locks.inspect("first").await.unwrap();
+    let shortage = Shortage::of_descriptors(0);
+    assert_transient(&locks.lock("first").run(async {}).await, NO_DESCRIPTOR);
+    drop(shortage);
+    exit_as_holder(locks).await;
+}
+
+#[tokio::test]
+async fn both_work_after_a_failed_read_of_one_file() {
+    if let Some(url) = Child::url() {
+        // `strace` fails the first read of each thread, and only the store's worker runs this call.
+        let locks = builder(&url).build().unwrap();
+        locks.lock("first").wait(TIMEOUT).run(async {}).await.unwrap();
+        return exit_as_holder(locks).await;
+    }
+    for file in ["/proc/self/mountinfo", "/proc/sys/kernel/random/boot_id"] {
+        for error in ["ENFILE", "ENOMEM"] {
+            let directory = TempDir::new();
+            let (mut strace, trace) = (Command::new("strace"), directory.path().join("trace"));
+            strace.args(["-f", "-P", file, "-e", &format!("inject=openat:error={error}:when=1"), "-o"]);
+            strace.arg(&trace).arg(env::current_exe().unwrap());
+            let test = concat!(module_path!(), "::both_work_after_a_failed_read_of_one_file");
+            Child(strace).run(test, &directory.lock_url());
+            assert!(fs::read_to_string(trace).unwrap().contains("(INJECTED)"), "{file}");
+            assert_takeover_and_reservation(&directory).await;
+        }
+    }
+}
