@@ -16,4 +16,7 @@ mod postgres_connecting;
 mod postgres_soak;
 mod quorum;
 mod sentinel;
+#[cfg(target_os = "linux")]
+#[path = "../support/shortage.rs"]
+mod shortage;
 mod wrapped_store;

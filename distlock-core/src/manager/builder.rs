@@ -18,7 +18,7 @@ use crate::{
         retry::{send_with_retries, wait_for_lookups},
         schemes::{self, AnyFactory},
         settings::{SchemaMode, Settings},
-        url::SUPPORTED_URLS,
+        url::{OpenError, SUPPORTED_URLS},
     },
     telemetry::events,
     types::{
@@ -571,7 +571,7 @@ impl LockManagerBuilder {
     fn assemble(mut self) -> Result<(LockManager, Option<Probe>), LockError> {
         let factory = match self.choice {
             Some(StoreChoice::Url(url)) => {
-                schemes::parse(&url, &mut self.overrides).map_err(LockError::config)?
+                schemes::parse(&url, &mut self.overrides).map_err(OpenError::into_lock_error)?
             }
             Some(StoreChoice::Factory(factory)) => factory,
             None => {

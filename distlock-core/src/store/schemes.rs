@@ -6,7 +6,7 @@ use super::{
     factory::StoreFactory,
     file, memory,
     overrides::{Accepts, Overrides},
-    url::{SUPPORTED_URLS, split_scheme},
+    url::{OpenError, SUPPORTED_URLS, split_scheme},
 };
 
 /// The factory of any store.
@@ -30,30 +30,30 @@ impl AnyFactory {
 /// Parses a URL, and merges its settings into `builder`.
 ///
 /// # Errors
-/// Returns a message if the scheme or a parameter is unknown, a setting conflicts with the builder's, or a
-/// password contains an unescaped delimiter.
-pub(crate) fn parse(url: &str, builder: &mut Overrides) -> Result<AnyFactory, String> {
+/// Fails if the scheme or a parameter is unknown, a setting conflicts with the builder's, a password contains an
+/// unescaped delimiter, or a file cannot be read.
+pub(crate) fn parse(url: &str, builder: &mut Overrides) -> Result<AnyFactory, OpenError> {
     let (scheme, rest) = split_scheme(url)?;
     match &*scheme.to_ascii_lowercase() {
-        "file" => file::parse_url(rest, builder).map(AnyFactory::Common),
-        "memory" => memory::url::parse(rest, builder).map(AnyFactory::Common),
+        "file" => Ok(AnyFactory::Common(file::parse_url(rest, builder)?)),
+        "memory" => Ok(AnyFactory::Common(memory::url::parse(rest, builder)?)),
         "redis" | "rediss" | "valkey" | "valkeys" | "unix" | "redis+unix" | "redis-cluster"
         | "rediss-cluster" | "redis-sentinel" | "rediss-sentinel" | "redlock" | "redlocks" => {
             #[cfg(feature = "redis")]
             return super::redis::url::parse(scheme, rest, builder).map(AnyFactory::Redis);
             #[cfg(not(feature = "redis"))]
-            Err(needs_feature(&format!("{scheme}://"), "redis"))
+            Err(needs_feature(&format!("{scheme}://"), "redis").into())
         }
         "postgres" | "postgresql" => {
             #[cfg(feature = "postgres")]
-            return super::postgres::parse_url(rest, builder).map(AnyFactory::Common);
+            return Ok(AnyFactory::Common(super::postgres::parse_url(rest, builder)?));
             #[cfg(not(feature = "postgres"))]
-            Err(needs_feature(&format!("{scheme}://"), "postgres"))
+            Err(needs_feature(&format!("{scheme}://"), "postgres").into())
         }
         _ if scheme.chars().all(|char| char.is_ascii_alphanumeric() || "+-.".contains(char)) => {
-            Err(format!("unknown URL scheme `{scheme}`; use {SUPPORTED_URLS}"))
+            Err(format!("unknown URL scheme `{scheme}`; use {SUPPORTED_URLS}").into())
         }
         // Do not echo `scheme`: if the `://` came from later in the URL, `scheme` may contain a password.
-        _ => Err(format!("the URL does not start with a valid scheme; use {SUPPORTED_URLS}")),
+        _ => Err(format!("the URL does not start with a valid scheme; use {SUPPORTED_URLS}").into()),
     }
 }

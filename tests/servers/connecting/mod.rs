@@ -38,6 +38,8 @@ mod resp3_fallback;
 mod sentinels;
 mod set_up;
 #[cfg(target_os = "linux")]
+mod shortage;
+#[cfg(target_os = "linux")]
 mod slow_dns;
 mod sockets;
 mod stray_replies;

@@ -23,6 +23,8 @@ mod poolers;
 mod refusals;
 mod rotating_roles;
 mod schema;
+#[cfg(target_os = "linux")]
+mod shortage;
 mod tls;
 mod trials;
 mod upgrade_locks;

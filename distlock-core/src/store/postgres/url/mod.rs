@@ -24,7 +24,7 @@ use crate::{
         password::PasswordCallback,
         resolver,
         settings::{SchemaMode, Settings},
-        url::{host, query},
+        url::{OpenError, host, query},
     },
     types::{error::LockError, token::Label},
     util::sync::Mutex,
@@ -110,20 +110,20 @@ impl Config {
     /// Combines the keywords with the builder's settings, and reads the certificates.
     pub(super) fn new(mut keywords: Keywords, settings: &Settings) -> Result<Self, LockError> {
         settings.check()?;
-        Self::with_settings(&mut keywords, settings).map_err(LockError::config)
+        Self::with_settings(&mut keywords, settings).map_err(OpenError::into_lock_error)
     }
 
-    fn with_settings(keywords: &mut Keywords, settings: &Settings) -> Result<Self, String> {
+    fn with_settings(keywords: &mut Keywords, settings: &Settings) -> Result<Self, OpenError> {
         if settings.redis_only.has_tls {
             return Err(
                 "`.tls(..)` only applies to Redis; for PostgreSQL, use the URL parameters `sslmode`, \
                         `sslrootcert`, `sslcert` and `sslkey`"
-                    .to_owned(),
+                    .into(),
             );
         }
         #[cfg(feature = "credentials")]
         if settings.redis_only.has_credentials {
-            return Err("`.credentials(..)` only applies to Redis; remove the setting".to_owned());
+            return Err("`.credentials(..)` only applies to Redis; remove the setting".into());
         }
         keywords.set_by_builder("user", "username", settings.username.as_deref())?;
         keywords.set_by_builder("password", "password", settings.password.as_deref())?;

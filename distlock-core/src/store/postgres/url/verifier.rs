@@ -1,6 +1,6 @@
 //! Verifies the server's certificate, and its signature of the handshake.
 
-use std::sync::Arc;
+use std::{error::Error as _, io, sync::Arc};
 
 use rustls::{
     CertificateError, DigitallySignedStruct, Error, OtherError, PeerMisbehaved, RootCertStore,
@@ -23,6 +23,7 @@ use x509_cert::{
 };
 
 use super::ssl_mode::Mode;
+use crate::{store::url::OpenError, util::shortage::is_shortage};
 
 /// Why no certificate can be verified in a scratch image, for example.
 #[derive(Debug, thiserror::Error)]
@@ -46,14 +47,12 @@ impl Verifier {
         mode: Mode,
         trusted: Option<Vec<CertificateDer<'static>>>,
         algorithms: WebPkiSupportedAlgorithms,
-    ) -> Self {
+    ) -> Result<Self, OpenError> {
         let mut roots = RootCertStore::empty();
         if mode >= Mode::VerifyCa {
-            roots.add_parsable_certificates(
-                trusted.clone().unwrap_or_else(|| rustls_native_certs::load_native_certs().certs),
-            );
+            roots.add_parsable_certificates(trusted.clone().map_or_else(platform_cas, Ok)?);
         }
-        Self { mode, roots, pinned: trusted.unwrap_or_default(), algorithms }
+        Ok(Self { mode, roots, pinned: trusted.unwrap_or_default(), algorithms })
     }
 
     /// rustls only has this function for TLS 1.3.
@@ -134,6 +133,17 @@ impl ServerCertVerifier for Verifier {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.algorithms.supported_schemes()
+    }
+}
+
+/// Reads the platform's CAs. A damaged or forbidden file is skipped, but a shortage would leave the list incomplete for the
+/// life of the store.
+fn platform_cas() -> Result<Vec<CertificateDer<'static>>, OpenError> {
+    let loaded = rustls_native_certs::load_native_certs();
+    let mut causes = loaded.errors.iter().filter_map(|error| error.source()?.downcast_ref::<io::Error>());
+    match causes.find(|cause| is_shortage(cause)) {
+        Some(shortage) => Err(OpenError::unreadable("failed to read the system's CA certificates", shortage)),
+        None => Ok(loaded.certs),
     }
 }
 

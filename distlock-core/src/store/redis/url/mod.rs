@@ -8,7 +8,7 @@ use crate::store::{
     factory::StoreFactory,
     overrides::{Accepts, Overrides},
     redis::settings::RedisSettings,
-    url::{host, needs_feature, stray},
+    url::{OpenError, host, needs_feature, stray},
 };
 
 mod open;
@@ -92,11 +92,11 @@ pub(in crate::store) fn parse(
     scheme: &str,
     rest: &str,
     builder: &mut Overrides,
-) -> Result<StoreFactory<RedisSettings>, String> {
+) -> Result<StoreFactory<RedisSettings>, OpenError> {
     let (written, name) = (scheme, scheme.to_ascii_lowercase());
     let scheme = Scheme::of(&name);
     if scheme.has_tls && cfg!(not(feature = "tls")) {
-        return Err(needs_feature(&format!("{written}://"), "tls"));
+        return Err(needs_feature(&format!("{written}://"), "tls").into());
     }
     let (login, after_login) = split_login(rest);
     let (location, query) = stray::split_query(after_login)?;
@@ -105,7 +105,7 @@ pub(in crate::store) fn parse(
             "the URL contains `#`, which starts a fragment; remove it if it starts a comment, or encode it as \
              `%23` in a password or parameter (`#insecure` is not supported because it accepts any certificate; \
              pass the server's CA to `.tls(..)` instead)"
-                .to_owned(),
+                .into(),
         );
     }
     if scheme.kind != Kind::Socket {

@@ -11,7 +11,7 @@ use crate::{
     store::{
         overrides::Overrides,
         redis::{Endpoint, RedisStore, cluster::ClusterStore, settings::RedisSettings},
-        url::{host, query},
+        url::{OpenError, host, query},
     },
     telemetry::events,
     types::error::LockError,
@@ -82,7 +82,8 @@ fn parse(url: &str, kind: Kind) -> Result<(Endpoint, Overrides), LockError> {
     let query = applicable_parameters(query, scheme, name.ends_with("unix")).map_err(LockError::config)?;
 
     let mut overrides = Overrides::default();
-    let parameters = Parameters::parse(&query, scheme, &name, &mut overrides).map_err(LockError::config)?;
+    let parameters =
+        Parameters::parse(&query, scheme, &name, &mut overrides).map_err(OpenError::into_lock_error)?;
     let endpoint = match &parameters.tls {
         #[cfg(feature = "tls")]
         Some(tls) => endpoint.with_tls(tls)?,
