@@ -38,10 +38,9 @@ const MAX_KILL_INTERVAL: Duration = Duration::from_millis(250);
 /// Runs the supervisor with this process's arguments, and returns its exit status. If SIGINT has ended the run, it ends this
 /// process.
 pub(crate) async fn run() -> Result<u8, Failure> {
-    let mut subreaper = Subreaper::start();
-    let (status, link) = run_supervisor(subreaper.as_mut())
-        .await
-        .map_err(|error| Failure::io(format!("failed to start the command: {error}")))?;
+    let failed = |error| Failure::io(format!("failed to start the command: {error}"));
+    let mut subreaper = Subreaper::start().map_err(failed)?;
+    let (status, link) = run_supervisor(subreaper.as_mut()).await.map_err(failed)?;
     let Some(Message::Started(started)) = link.last() else {
         return Ok(Exit::from(status).end_process());
     };
@@ -54,7 +53,7 @@ pub(crate) async fn run() -> Result<u8, Failure> {
 
 /// Spawns the supervisor, and relays signals until it has exited.
 async fn run_supervisor(mut subreaper: Option<&mut Subreaper>) -> io::Result<(ExitStatus, Link)> {
-    let mut handlers = Handlers::install(signals::has_terminal())?;
+    let mut handlers = Handlers::install(signals::has_terminal()?)?;
     let (mut child_exits, mut resumes) = (signals::stream(Signal::CHILD)?, signals::stream(Signal::CONT)?);
     let (supervisor, link) = spawn_supervisor()?;
     // The caller may have blocked this signal. The supervisor has already inherited that mask, for the command.

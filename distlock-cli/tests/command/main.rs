@@ -32,6 +32,8 @@ mod run_loss;
 #[cfg(target_os = "linux")]
 mod run_nemesis;
 mod run_shell;
+#[cfg(target_os = "linux")]
+mod run_shortage;
 mod run_signals;
 #[cfg(target_os = "linux")]
 mod run_stopped;

@@ -3,14 +3,16 @@
 //! On Linux, this process becomes a *subreaper*: the kernel makes it the parent of every orphaned descendant. No
 //! descendant can then leave the tree, not even with a double fork and `setsid`. Other systems have weaker substitutes.
 //!
-//! A walk through `/proc` is not atomic, so it can miss a process that is being forked or reparented. Callers
-//! therefore repeat SIGKILL until [`Descendants::is_empty`], which is exact.
+//! A walk through `/proc` is not atomic, so it can miss a process that is being forked or reparented. It also misses the
+//! children of a process whose files it fails to read. Callers therefore repeat SIGKILL until [`Descendants::is_empty`],
+//! which only returns `true` with proof.
 //!
 //! Use a list of process IDs immediately, and never keep it. Linux assigns IDs cyclically, so the ID of a
 //! process that has just exited is only reused after the whole range has been used.
 
-use std::{fs, path::Path};
+use std::{fs, io, path::Path};
 
+use distlock_core::__private::if_available;
 use rustix::{
     io::Errno,
     process::{
@@ -20,6 +22,10 @@ use rustix::{
 };
 
 use super::{link::Started, ps};
+
+/// The children of the main thread, which is the one that reads this file. It spawns all processes, and the kernel assigns
+/// orphans to it.
+const OWN_CHILDREN: &str = "/proc/thread-self/children";
 
 /// The command and its descendants.
 pub(crate) enum Descendants {
@@ -55,7 +61,7 @@ impl Descendants {
         match self {
             // Every descendant is a child of this process or below one, and a child stays listed until this process
             // reaps it. So a concurrent fork or exit cannot cause a wrong result.
-            Self::Subreaper(subreaper) => subreaper.roots().is_empty(),
+            Self::Subreaper(subreaper) => subreaper.roots().is_ok_and(|roots| roots.is_empty()),
             Self::Groups { separate, own } => {
                 let has_members = |group: &Pid| test_kill_process_group(*group) != Err(Errno::SRCH);
                 (*separate, *own) = (separate.filter(has_members), own.filter(has_members));
@@ -102,19 +108,25 @@ impl Descendants {
     }
 
     /// Explains why a descendant has survived SIGKILL.
-    pub(crate) fn survivor_message(&mut self) -> &'static str {
+    pub(crate) fn survivor_message(&mut self) -> String {
+        if let Self::Subreaper(subreaper) = self
+            && let Err(error) = subreaper.roots()
+        {
+            return format!("the command's processes may still be running, and cannot be listed: {error}");
+        }
         let has_other_user = match self {
             Self::Groups { separate, own } => {
                 separate.iter().chain(&*own).any(|group| test_kill_process_group(*group) == Err(Errno::PERM))
             }
             _ => self.all().into_iter().any(|process| test_kill_process(process) == Err(Errno::PERM)),
         };
-        if has_other_user {
+        let message = if has_other_user {
             "one of the command's processes is still running, because it belongs to another user and cannot be \
              killed; use `sudo distlock run ..` instead of `sudo` inside the command"
         } else {
             "one of the command's processes is still running after SIGKILL, probably because it is blocked on I/O"
-        }
+        };
+        message.to_owned()
     }
 }
 
@@ -126,9 +138,12 @@ pub(crate) struct Subreaper {
 
 impl Subreaper {
     /// Starts adopting orphans. Call this before spawning a process. Returns `None` if this system cannot.
-    pub(crate) fn start() -> Option<Self> {
+    pub(crate) fn start() -> io::Result<Option<Self>> {
+        if !(can_list_children()? && become_subreaper()) {
+            return Ok(None);
+        }
         // Children may have survived an `exec`: `sidecar & exec distlock run ..`.
-        (can_list_children() && become_subreaper()).then(|| Self { excluded: children_of(getpid()) })
+        Ok(Some(Self { excluded: read_ids(OWN_CHILDREN)? }))
     }
 
     /// Stops excluding a child that has been reaped, because a descendant may get the same ID.
@@ -137,7 +152,7 @@ impl Subreaper {
     }
 
     fn walk(&self, descends_into: impl Fn(Pid) -> bool) -> Vec<Pid> {
-        let mut found = self.roots();
+        let mut found = self.roots().unwrap_or_default();
         let mut next = 0;
         while let Some(&parent) = found.get(next) {
             if descends_into(parent) {
@@ -148,40 +163,40 @@ impl Subreaper {
         found
     }
 
-    fn roots(&self) -> Vec<Pid> {
-        let mut children = children_of(getpid());
+    fn roots(&self) -> io::Result<Vec<Pid>> {
+        let mut children = read_ids(OWN_CHILDREN)?;
         children.retain(|child| !self.excluded.contains(child));
-        children
+        Ok(children)
     }
 }
 
 /// Returns `true` if `/proc` lists children. One that was mounted in another PID namespace has different IDs.
-pub(crate) fn can_list_children() -> bool {
-    fs::read_link("/proc/self").is_ok_and(|id| id == Path::new(&getpid().as_raw_pid().to_string()))
-        && Path::new("/proc/thread-self/children").exists()
+pub(crate) fn can_list_children() -> io::Result<bool> {
+    let own_id = getpid().as_raw_pid().to_string();
+    Ok(if_available(fs::read_link("/proc/self"))?.is_some_and(|id| id == Path::new(&own_id))
+        && if_available(fs::metadata(OWN_CHILDREN))?.is_some())
 }
 
 /// Reaps the adopted children that have exited. The children in `own` are skipped, because other code waits
-/// for their exit status.
+/// for their exit status. If the list cannot be read, the next call reaps them.
 pub(crate) fn reap_orphans(own: &[Option<Pid>]) {
-    // The kernel assigns orphans to the main thread, which is the one that calls this.
-    for child in read_ids(Path::new("/proc/thread-self/children")) {
+    for child in read_ids(OWN_CHILDREN).unwrap_or_default() {
         if !own.contains(&Some(child)) {
             let _ = waitpid(Some(child), WaitOptions::NOHANG);
         }
     }
 }
 
-/// Lists the children of a process. Each of its threads has a separate list.
+/// Lists the children of a descendant, which may have exited. Each of its threads has a separate list.
 fn children_of(process: Pid) -> Vec<Pid> {
     let threads =
         fs::read_dir(format!("/proc/{}/task", process.as_raw_pid())).into_iter().flatten().flatten();
-    threads.flat_map(|thread| read_ids(&thread.path().join("children"))).collect()
+    threads.flat_map(|thread| read_ids(thread.path().join("children")).unwrap_or_default()).collect()
 }
 
-fn read_ids(file: &Path) -> Vec<Pid> {
-    let ids = fs::read_to_string(file).unwrap_or_default();
-    ids.split_whitespace().filter_map(|id| Pid::from_raw(id.parse().ok()?)).collect()
+fn read_ids(file: impl AsRef<Path>) -> io::Result<Vec<Pid>> {
+    let ids = fs::read_to_string(file)?;
+    Ok(ids.split_whitespace().filter_map(|id| Pid::from_raw(id.parse().ok()?)).collect())
 }
 
 #[cfg(any(target_os = "linux", target_os = "android"))]

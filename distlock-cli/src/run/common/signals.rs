@@ -2,6 +2,7 @@
 
 use std::{fs::File, future::poll_fn, io, os::unix::process::ExitStatusExt, process::ExitStatus, task::Poll};
 
+use distlock_core::__private::if_available;
 use futures_util::FutureExt;
 use rustix::process::{Signal, getpid};
 use tokio::signal::unix::{Signal as Stream, SignalKind, signal};
@@ -57,7 +58,8 @@ impl Handlers {
             ready.map_or(Poll::Pending, Poll::Ready)
         })
         .await;
-        Received { signal, has_hung_up: self.detects_hangup && !has_terminal(), has_reached_group: false }
+        let has_hung_up = self.detects_hangup && has_terminal().is_ok_and(|has_terminal| !has_terminal);
+        Received { signal, has_hung_up, has_reached_group: false }
     }
 
     /// Returns a signal that has already arrived, without waiting for one.
@@ -75,8 +77,8 @@ pub(crate) fn stream(kind: Signal) -> io::Result<Stream> {
 }
 
 /// Returns `true` if this process has a controlling terminal. After a hangup, it has none.
-pub(crate) fn has_terminal() -> bool {
-    File::open("/dev/tty").is_ok()
+pub(crate) fn has_terminal() -> io::Result<bool> {
+    Ok(if_available(File::open("/dev/tty"))?.is_some())
 }
 
 /// How the command has ended, and so how the supervisor and the wrapper end.

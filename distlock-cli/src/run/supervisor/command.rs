@@ -56,8 +56,8 @@ impl RunningCommand {
         let _presence =
             share_presence()?.into_iter().map(helper::inheritable).collect::<io::Result<Vec<_>>>()?;
         closed_streams::close_on_exec();
-        let subreaper = Subreaper::start();
-        let has_terminal = signals::has_terminal();
+        let subreaper = Subreaper::start()?;
+        let has_terminal = signals::has_terminal()?;
         if !has_terminal {
             // This comes first, or a child could take a stop signal for the job into the group that nobody resumes.
             setsid()?;
@@ -176,7 +176,7 @@ impl RunningCommand {
     }
 
     /// Explains why a process has survived SIGKILL.
-    pub(super) fn survivor_message(&mut self) -> &'static str {
+    pub(super) fn survivor_message(&mut self) -> String {
         self.descendants.survivor_message()
     }
 

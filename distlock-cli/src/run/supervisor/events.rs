@@ -54,7 +54,7 @@ impl Events {
     pub(super) fn listen(wrapper: OwnedFd) -> io::Result<Self> {
         Ok(Self {
             handlers: Handlers::install(false)?,
-            child_exits: descendants::can_list_children()
+            child_exits: descendants::can_list_children()?
                 .then(|| signals::stream(Signal::CHILD))
                 .transpose()?,
             wrapper: Link::new(wrapper)?,

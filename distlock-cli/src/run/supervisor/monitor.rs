@@ -31,7 +31,7 @@ pub(super) struct Ending {
     /// `None` if the command finished undisturbed.
     pub(super) stop: Option<Stop>,
     /// A message about a process that survived SIGKILL.
-    pub(super) survivor: Option<&'static str>,
+    pub(super) survivor: Option<String>,
 }
 
 /// Why the command and its descendants had to stop.
@@ -109,7 +109,7 @@ enum Phase {
 
 impl Monitor<'_> {
     /// Runs until the lock can be released. Returns a message if a process is still running then.
-    async fn run(&mut self, events: &mut Events) -> Option<&'static str> {
+    async fn run(&mut self, events: &mut Events) -> Option<String> {
         let guard = self.guard;
         let mut lost = pin!(guard.lost());
         let (mut is_lost, mut has_warned) = (false, false);

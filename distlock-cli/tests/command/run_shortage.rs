@@ -1,0 +1,108 @@
+//! `distlock run` when it is out of descriptors or threads.
+
+use std::time::Duration;
+
+use nix::sys::signal::Signal;
+use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
+use test_support::eventually;
+
+use crate::{
+    SOON,
+    scene::{Process, Scene, Store},
+};
+
+fn supervisor_in(scene: &Scene) -> Process {
+    let mut all = scene.distlock_processes().into_iter();
+    all.find(|process| process.command_line().contains("__holder")).expect("a supervisor")
+}
+
+/// Lets a process open nothing more, and returns a function that ends the shortage.
+fn take_descriptors_from(process: Process) -> impl FnOnce() {
+    let (process, normal) = (Pid::from_raw(process.0), getrlimit(Resource::Nofile));
+    prlimit(process, Resource::Nofile, Rlimit { current: Some(0), ..normal }).expect("a lower limit");
+    move || _ = prlimit(process, Resource::Nofile, normal).expect("the process is still running")
+}
+
+#[tokio::test]
+async fn a_thread_that_cannot_start_is_an_error_that_names_the_cause() {
+    for store in [Store::Redis, Store::File] {
+        // No thread can get such a stack. Unlike a limit on processes, this also applies to root, and lets helpers start.
+        let script = format!("RUST_MIN_STACK={} distlock run k -- echo ran", 1_u64 << 60);
+        let run = Scene::new(store).call(&script).await;
+        assert_eq!((run.status, &*run.stdout), (69, ""), "{}", run.stderr);
+        assert!(run.stderr.contains("failed to start the background thread"), "{}", run.stderr);
+    }
+}
+
+#[tokio::test]
+async fn every_limit_on_descriptors_gives_a_run_or_an_error_that_names_the_cause() {
+    for store in [Store::Redis, Store::File] {
+        // Below this, the dynamic loader fails.
+        for limit in 5.. {
+            let scene = Scene::new(store);
+            let run = scene.call(&format!("ulimit -n {limit}; exec distlock run k -- echo ran")).await;
+            if run.status == 0 {
+                assert_eq!(run.stdout, "ran\n");
+                break;
+            }
+            // `fcntl` reports an invalid argument if the limit is below the numbers of the inherited descriptors.
+            let names_cause =
+                ["(os error 24)", "(os error 22)"].iter().any(|cause| run.stderr.contains(cause));
+            assert!(matches!(run.status, 69 | 74) && names_cause, "{limit}: {} {}", run.status, run.stderr);
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_lock_is_kept_while_the_descendants_cannot_be_listed() {
+    let scene = Scene::new(Store::Redis);
+    scene.write("command", "echo $$ >command.pid; (trap '' TERM; exec setsid step child) & wait");
+    let job = scene.start_job(false, "distlock run k --ttl 10m --grace 100ms -- command 2>messages").await;
+    let (command, child) = (scene.started("command").await, scene.started("child").await);
+    let supervisor = supervisor_in(&scene);
+    let end_shortage = take_descriptors_from(supervisor);
+    job.leader.signal(Signal::SIGTERM);
+    command.exited().await;
+    eventually(SOON, async || scene.read("messages").ends_with('\n') || !supervisor.is_alive()).await;
+    assert!(child.is_alive());
+    scene.assert_held("during the shortage").await;
+    let messages = scene.read("messages");
+    assert!(messages.contains("keeping the lock") && messages.contains("(os error 24)"), "{messages}");
+
+    end_shortage();
+    scene.assert_freed("after the shortage").await;
+    assert_eq!(scene.job_status().await, 143);
+}
+
+#[tokio::test]
+async fn a_job_that_ends_during_a_shortage_is_recorded_afterwards() {
+    let scene = Scene::new(Store::File);
+    let job = "distlock run k --ttl 10m --once 1h -- step work";
+    let _job = scene.start_job(false, job).await;
+    let work = scene.started("work").await;
+    let end_shortage = take_descriptors_from(supervisor_in(&scene));
+    scene.finish("work", 0);
+    work.exited().await;
+    // A slow host only makes the test see fewer retries.
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    end_shortage();
+    // The run syncs all file systems, which other tests may have filled.
+    eventually(crate::BULK, async || scene.read("job.status").ends_with('\n')).await;
+    assert_eq!(scene.job_status().await, 0);
+    let again = scene.call("distlock run k --once 1h -- true").await;
+    assert!(again.stderr.contains("already completed"), "{}", again.stderr);
+}
+
+#[tokio::test]
+async fn a_failed_look_at_the_terminal_or_at_proc_does_not_start_the_command_in_a_weaker_mode() {
+    for (file, fault) in [
+        ("/dev/tty", "openat:error=ENFILE"),
+        ("/proc/self", "?readlink,readlinkat:error=ENOMEM"),
+        ("/proc/thread-self/children", "openat:error=ENFILE"),
+    ] {
+        let script = format!("strace -f -o trace -P {file} -e 'inject={fault}' distlock run k -- echo ran");
+        let run = Scene::new(Store::File).call(&script).await;
+        assert_eq!((run.status, &*run.stdout), (74, ""), "{file}: {}", run.stderr);
+        assert!(run.stderr.contains("os error"), "{file}: {}", run.stderr);
+    }
+}
