@@ -101,7 +101,8 @@ async fn kill_descendants(started: Started, subreaper: Option<Subreaper>) {
     let mut warn_at = Some(Instant::now() + EXIT_TIMEOUT);
     let mut pause = Duration::from_millis(1);
     while !descendants.is_empty() {
-        descendants.kill();
+        // If they cannot be listed, the next round tries again.
+        let _ = descendants.kill();
         sleep(pause).await;
         pause = MAX_KILL_INTERVAL.min(pause + pause / 8);
         while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {}

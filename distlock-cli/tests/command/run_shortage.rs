@@ -6,10 +6,7 @@ use nix::sys::signal::Signal;
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 use test_support::eventually;
 
-use crate::{
-    SOON,
-    scene::{Process, Scene, Store},
-};
+use crate::scene::{Job, Process, Scene, Store};
 
 fn supervisor_in(scene: &Scene) -> Process {
     let mut all = scene.distlock_processes().into_iter();
@@ -35,7 +32,14 @@ async fn a_thread_that_cannot_start_is_an_error_that_names_the_cause() {
 }
 
 #[tokio::test]
-async fn every_limit_on_descriptors_gives_a_run_or_an_error_that_names_the_cause() {
+async fn looking_at_a_key_on_redis_needs_no_thread() {
+    let script = format!("RUST_MIN_STACK={} distlock who k", 1_u64 << 60);
+    let who = Scene::new(Store::Redis).call(&script).await;
+    assert!(who.stderr.contains("looked for `lock:k`"), "{}", who.stderr);
+}
+
+#[tokio::test]
+async fn every_limit_on_descriptors_gives_a_run_or_the_systems_error() {
     for store in [Store::Redis, Store::File] {
         // Below this, the dynamic loader fails.
         for limit in 5.. {
@@ -46,32 +50,42 @@ async fn every_limit_on_descriptors_gives_a_run_or_an_error_that_names_the_cause
                 break;
             }
             // `fcntl` reports an invalid argument if the limit is below the numbers of the inherited descriptors.
-            let names_cause =
-                ["(os error 24)", "(os error 22)"].iter().any(|cause| run.stderr.contains(cause));
-            assert!(matches!(run.status, 69 | 74) && names_cause, "{limit}: {} {}", run.status, run.stderr);
+            let has_cause = ["(os error 24)", "(os error 22)"].iter().any(|cause| run.stderr.contains(cause));
+            assert!(matches!(run.status, 69 | 74) && has_cause, "{limit}: {} {}", run.status, run.stderr);
         }
     }
 }
 
-#[tokio::test]
-async fn the_lock_is_kept_while_the_descendants_cannot_be_listed() {
+/// Starts a run whose command has a child that ignores SIGTERM, takes the supervisor's descriptors, and lets `stop` end the
+/// command. Asserts that the child is never alive without the lock, and returns the run's exit status.
+async fn stop_during_shortage(flags: &str, stop: impl FnOnce(&Job)) -> i32 {
     let scene = Scene::new(Store::Redis);
     scene.write("command", "echo $$ >command.pid; (trap '' TERM; exec setsid step child) & wait");
-    let job = scene.start_job(false, "distlock run k --ttl 10m --grace 100ms -- command 2>messages").await;
+    let line = format!("distlock run k --ttl 10m --grace 100ms {flags} -- command 2>messages");
+    let job = scene.start_job(false, &line).await;
     let (command, child) = (scene.started("command").await, scene.started("child").await);
     let supervisor = supervisor_in(&scene);
     let end_shortage = take_descriptors_from(supervisor);
-    job.leader.signal(Signal::SIGTERM);
+    stop(&job);
     command.exited().await;
-    eventually(SOON, async || scene.read("messages").ends_with('\n') || !supervisor.is_alive()).await;
-    assert!(child.is_alive());
-    scene.assert_held("during the shortage").await;
-    let messages = scene.read("messages");
-    assert!(messages.contains("keeping the lock") && messages.contains("(os error 24)"), "{messages}");
+    // This is longer than a run waits for a process that has survived SIGKILL.
+    assert!(!scene.next_run("4s", "during the shortage").await && child.is_alive());
+    let message = scene.line_of("messages").await;
+    assert!(message.contains("failed to list") && message.contains("(os error 24)"), "{message}");
 
     end_shortage();
     scene.assert_freed("after the shortage").await;
-    assert_eq!(scene.job_status().await, 143);
+    scene.job_status().await
+}
+
+#[tokio::test]
+async fn after_sigterm_the_lock_is_kept_while_the_descendants_cannot_be_listed() {
+    assert_eq!(stop_during_shortage("", |job| job.leader.signal(Signal::SIGTERM)).await, 143);
+}
+
+#[tokio::test]
+async fn after_max_hold_the_lock_is_kept_while_the_descendants_cannot_be_listed() {
+    assert_eq!(stop_during_shortage("--max-hold 10s", |_| ()).await, 74);
 }
 
 #[tokio::test]
@@ -95,6 +109,7 @@ async fn a_job_that_ends_during_a_shortage_is_recorded_afterwards() {
 
 #[tokio::test]
 async fn a_failed_look_at_the_terminal_or_at_proc_does_not_start_the_command_in_a_weaker_mode() {
+    // The wrapper looks first. The supervisor uses the same functions.
     for (file, fault) in [
         ("/dev/tty", "openat:error=ENFILE"),
         ("/proc/self", "?readlink,readlinkat:error=ENOMEM"),

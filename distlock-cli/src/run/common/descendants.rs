@@ -74,7 +74,7 @@ impl Descendants {
     /// Lists the descendants, parents first.
     pub(crate) fn all(&mut self) -> Vec<Pid> {
         match self {
-            Self::Subreaper(subreaper) => subreaper.walk(|_| true),
+            Self::Subreaper(subreaper) => subreaper.walk(|_| true).unwrap_or_default(),
             Self::Groups { .. } => Vec::new(),
             Self::Ps(search) => search.all(),
         }
@@ -88,7 +88,9 @@ impl Descendants {
                 let program =
                     |process: Pid| fs::read_link(format!("/proc/{}/exe", process.as_raw_pid())).ok();
                 let own_program = program(getpid());
-                subreaper.walk(|process| own_program.is_none() || program(process) != own_program)
+                subreaper
+                    .walk(|process| own_program.is_none() || program(process) != own_program)
+                    .unwrap_or_default()
             }
             Self::Groups { .. } => Vec::new(),
             Self::Ps(search) => search.outside_nested_runs(),
@@ -96,37 +98,39 @@ impl Descendants {
     }
 
     /// Sends SIGKILL to every descendant.
-    pub(crate) fn kill(&mut self) {
+    ///
+    /// # Errors
+    /// Fails if the descendants cannot be listed.
+    pub(crate) fn kill(&mut self) -> io::Result<()> {
         if let Self::Groups { separate, own } = *self {
             for group in separate.into_iter().chain(own) {
                 let _ = kill_process_group(group, Signal::KILL);
             }
         }
-        for process in self.all() {
+        let processes = match self {
+            Self::Subreaper(subreaper) => subreaper.walk(|_| true)?,
+            _ => self.all(),
+        };
+        for process in processes {
             let _ = kill_process(process, Signal::KILL);
         }
+        Ok(())
     }
 
     /// Explains why a descendant has survived SIGKILL.
-    pub(crate) fn survivor_message(&mut self) -> String {
-        if let Self::Subreaper(subreaper) = self
-            && let Err(error) = subreaper.roots()
-        {
-            return format!("the command's processes may still be running, and cannot be listed: {error}");
-        }
+    pub(crate) fn survivor_message(&mut self) -> &'static str {
         let has_other_user = match self {
             Self::Groups { separate, own } => {
                 separate.iter().chain(&*own).any(|group| test_kill_process_group(*group) == Err(Errno::PERM))
             }
             _ => self.all().into_iter().any(|process| test_kill_process(process) == Err(Errno::PERM)),
         };
-        let message = if has_other_user {
+        if has_other_user {
             "one of the command's processes is still running, because it belongs to another user and cannot be \
              killed; use `sudo distlock run ..` instead of `sudo` inside the command"
         } else {
             "one of the command's processes is still running after SIGKILL, probably because it is blocked on I/O"
-        };
-        message.to_owned()
+        }
     }
 }
 
@@ -151,8 +155,8 @@ impl Subreaper {
         self.excluded.retain(|excluded| *excluded != child);
     }
 
-    fn walk(&self, descends_into: impl Fn(Pid) -> bool) -> Vec<Pid> {
-        let mut found = self.roots().unwrap_or_default();
+    fn walk(&self, descends_into: impl Fn(Pid) -> bool) -> io::Result<Vec<Pid>> {
+        let mut found = self.roots()?;
         let mut next = 0;
         while let Some(&parent) = found.get(next) {
             if descends_into(parent) {
@@ -160,7 +164,7 @@ impl Subreaper {
             }
             next += 1;
         }
-        found
+        Ok(found)
     }
 
     fn roots(&self) -> io::Result<Vec<Pid>> {

@@ -10,6 +10,7 @@ use std::{
     process,
 };
 
+use distlock_core::__private::if_available;
 use nix::sys::signal::{SigSet, SigmaskHow};
 use rustix::{
     io::{FdFlags, fcntl_dupfd_cloexec, fcntl_setfd},
@@ -29,7 +30,7 @@ pub(crate) const SUPERVISOR: &str = "__holder";
 /// Builds a command that runs a hidden subcommand.
 pub(crate) fn command(subcommand: &str) -> io::Result<process::Command> {
     let program = if cfg!(target_os = "linux") {
-        if Path::new(OWN_PROGRAM).symlink_metadata().is_err() {
+        if if_available(Path::new(OWN_PROGRAM).symlink_metadata())?.is_none() {
             return Err(io::Error::other(format!(
                 "`{OWN_PROGRAM}` does not exist; `distlock run` needs `/proc`, so mount it with `mount -t proc proc /proc`"
             )));

@@ -134,9 +134,16 @@ impl RunningCommand {
     }
 
     /// Sends SIGKILL to the command and its descendants.
-    pub(super) fn kill(&mut self) {
-        self.descendants.kill();
+    ///
+    /// # Errors
+    /// Fails if the descendants cannot be listed. The signal has then only reached the command and its separate group.
+    pub(super) fn kill(&mut self) -> io::Result<()> {
+        let killed = self.descendants.kill();
+        if let (Err(_), Some(group)) = (&killed, self.separate_group) {
+            let _ = kill_process_group(group, Signal::KILL);
+        }
         self.signal_each(id_of(&self.child), Signal::KILL, false);
+        killed
     }
 
     /// Sends a signal to the listed processes, the command and its groups, once to each process.
@@ -176,7 +183,7 @@ impl RunningCommand {
     }
 
     /// Explains why a process has survived SIGKILL.
-    pub(super) fn survivor_message(&mut self) -> String {
+    pub(super) fn survivor_message(&mut self) -> &'static str {
         self.descendants.survivor_message()
     }
 

@@ -152,7 +152,7 @@ async fn exit_of(ending: &Ending, guard: &LockGuard, options: &RunOptions) -> Re
         }
     };
     let status = exit.map(|exit| format!(" ({exit})")).unwrap_or_default();
-    let outcome = survivor.clone().unwrap_or_else(|| format!("the command was terminated{status}"));
+    let outcome = survivor.map_or_else(|| format!("the command was terminated{status}"), str::to_owned);
     Err(Failure::new(LOST, format!("{cause}; {outcome}")))
 }
 

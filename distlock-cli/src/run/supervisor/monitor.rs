@@ -31,7 +31,7 @@ pub(super) struct Ending {
     /// `None` if the command finished undisturbed.
     pub(super) stop: Option<Stop>,
     /// A message about a process that survived SIGKILL.
-    pub(super) survivor: Option<String>,
+    pub(super) survivor: Option<&'static str>,
 }
 
 /// Why the command and its descendants had to stop.
@@ -68,6 +68,7 @@ pub(super) async fn supervise(
         broadcast: None,
         stop: None,
         killed_at: None,
+        has_failed_to_list: false,
         exit: None,
         phase: Phase::Running,
     };
@@ -93,8 +94,9 @@ struct Monitor<'a> {
     broadcast: Option<Signal>,
     /// Set when the grace period starts.
     stop: Option<Stop>,
-    /// When SIGKILL was first sent.
+    /// When SIGKILL was first sent to all descendants.
     killed_at: Option<Instant>,
+    has_failed_to_list: bool,
     exit: Option<ExitStatus>,
     phase: Phase,
 }
@@ -109,7 +111,7 @@ enum Phase {
 
 impl Monitor<'_> {
     /// Runs until the lock can be released. Returns a message if a process is still running then.
-    async fn run(&mut self, events: &mut Events) -> Option<String> {
+    async fn run(&mut self, events: &mut Events) -> Option<&'static str> {
         let guard = self.guard;
         let mut lost = pin!(guard.lost());
         let (mut is_lost, mut has_warned) = (false, false);
@@ -162,8 +164,14 @@ impl Monitor<'_> {
             self.stop = Some(Stop::MaxHold);
             self.command.terminate();
         }
-        if self.killed_at.is_some() {
-            self.command.kill();
+        if self.killed_at.is_some()
+            && let Err(error) = self.command.kill()
+        {
+            // A process only counts as a survivor of SIGKILL once it could have received that signal.
+            self.killed_at = Some(now);
+            if !std::mem::replace(&mut self.has_failed_to_list, true) {
+                print_stderr(&format!("failed to list the command's processes: {error}; retrying"));
+            }
         }
     }
 
