@@ -5,7 +5,7 @@
 
 use std::{env, fmt::Debug, fs::File, iter, process::Command};
 
-use distlock::LockError;
+use distlock::{LockError, LockManager};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use test_support::unprivileged;
 
@@ -55,6 +55,12 @@ fn limit(resource: Resource, soft: u64) -> Rlimit {
     let normal = getrlimit(resource);
     setrlimit(resource, Rlimit { current: Some(soft), ..normal }).unwrap();
     normal
+}
+
+/// Starts distlock's background thread, so that a later call in a shortage gets as far as its store.
+pub(crate) fn start_background_thread() {
+    let lock = || LockManager::in_memory().lock("k").blocking_acquire().map(drop);
+    std::thread::spawn(lock).join().unwrap().unwrap();
 }
 
 /// Asserts that a call has failed with a transient error whose message contains `cause`.

@@ -559,9 +559,12 @@ impl LockManagerBuilder {
     /// # Ok(()) }
     /// ```
     pub async fn connect(self) -> Result<LockManager, LockError> {
+        let takes_locks = self.settings.schema_mode != SchemaMode::Observe;
         let (manager, probe) = self.assemble()?;
-        // Otherwise the thread would start with the first lock, when the process may have none to spare.
-        Keeper::renewal_runtime(manager.state()).map_err(|error| error.for_key(""))?;
+        if takes_locks {
+            // Otherwise the thread would start with the first lock, when the process may have none to spare.
+            Keeper::renewal_runtime(manager.state()).map_err(|error| error.for_key(""))?;
+        }
         if let Some(probe) = probe {
             probe.await.map_err(|error| error.for_key(""))?;
         }

@@ -41,7 +41,6 @@ async fn a_connected_manager_needs_no_new_thread(url: &str) {
 in_child_on!(redis, postgres, file: a_built_manager_renews_in_the_background_after_failing_for_lack_of_descriptors);
 async fn a_built_manager_renews_in_the_background_after_failing_for_lack_of_descriptors(url: &str) {
     let locks = builder(url).build().unwrap();
-    // Each round lets the call get one step further.
     for spare in 0.. {
         let _shortage = Shortage::of_descriptors(spare);
         let outcome = locks.lock(format!("first:{spare}")).run(async {}).await;

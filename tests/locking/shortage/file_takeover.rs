@@ -7,7 +7,10 @@ use std::{env, fs, mem, process::Command};
 use distlock::LockManager;
 use test_support::TempDir;
 
-use super::{Child, NO_DESCRIPTOR, Shortage, TIMEOUT, assert_transient, builder, open_to_child};
+use super::{
+    Child, NO_DESCRIPTOR, Shortage, TIMEOUT, assert_transient, builder, open_to_child,
+    start_background_thread,
+};
 use crate::every_store::fixture::Fixture;
 
 async fn exit_as_holder(locks: LockManager) {
@@ -34,9 +37,7 @@ async fn both_work_after_a_first_fenced_call_without_descriptors() {
     let Some(url) = Child::url() else {
         return run_child("both_work_after_a_first_fenced_call_without_descriptors").await;
     };
-    // This starts the background thread, so that the call gets as far as the store.
-    let start = || LockManager::in_memory().lock("k").blocking_acquire().map(drop);
-    std::thread::spawn(start).join().unwrap().unwrap();
+    start_background_thread();
     let locks = builder(&url).build().unwrap();
     let shortage = Shortage::of_descriptors(0);
     assert_transient(&locks.lock("first").fenced().run(async {}).await, NO_DESCRIPTOR);
@@ -44,7 +45,7 @@ async fn both_work_after_a_first_fenced_call_without_descriptors() {
     exit_as_holder(locks).await;
 }
 
-/// The store's spare descriptor is enough for that call's shard, but not for a file in `alive/`.
+/// That write fails to create the store's file in `alive/`, which a store normally retries only once a second.
 #[tokio::test]
 async fn both_work_immediately_after_a_first_write_without_descriptors() {
     let Some(url) = Child::url() else {

@@ -33,7 +33,7 @@ mod file_threads;
 #[path = "../../support/shortage.rs"]
 mod limits;
 
-use limits::{Child, NO_DESCRIPTOR, NO_THREAD, Shortage, assert_transient};
+use limits::{Child, NO_DESCRIPTOR, NO_THREAD, Shortage, assert_transient, start_background_thread};
 
 /// A duration that never elapses during a test.
 const LONG: Duration = Duration::from_secs(600);

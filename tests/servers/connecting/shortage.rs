@@ -1,16 +1,18 @@
-//! The process has no descriptor to spare when it reads its certificates, or looks up the server's name.
+//! The process has no descriptor to spare when it reads its certificates, looks up a name, or connects.
+
+use test_support::RedisServer;
 
 use super::{Directory, certificates::Authority, works};
 use crate::{
     long_timeouts,
-    shortage::{Child, NO_DESCRIPTOR, Shortage, assert_transient},
+    shortage::{Child, NO_DESCRIPTOR, Shortage, assert_transient, start_background_thread},
 };
 
 #[tokio::test]
 async fn connecting_with_tls_fails_with_transient_errors_until_there_are_enough_descriptors() {
     if let Some(url) = Child::url() {
         let connect = || long_timeouts::builder().url(&url).connect();
-        // Each round lets the call get one step further.
+        start_background_thread();
         for spare in 0.. {
             let shortage = Shortage::of_descriptors(spare);
             let connected = connect().await;
@@ -35,4 +37,20 @@ async fn connecting_with_tls_fails_with_transient_errors_until_there_are_enough_
         );
         child.run(test, &url);
     }
+}
+
+/// Only `connect` checks that the nodes are different servers, so it must not skip one for a local reason.
+#[tokio::test]
+async fn connecting_to_redlock_fails_without_a_descriptor_for_each_node() {
+    if let Some(url) = Child::url() {
+        start_background_thread();
+        let shortage = Shortage::of_descriptors(2);
+        assert_transient(&long_timeouts::connect(&url).await, NO_DESCRIPTOR);
+        drop(shortage);
+        return works(&long_timeouts::connect(&url).await.unwrap()).await;
+    }
+    let nodes = [(); 3].map(|()| RedisServer::start());
+    let hosts = nodes.each_ref().map(|node| format!("127.0.0.1:{}", node.port())).join(",");
+    let test = concat!(module_path!(), "::connecting_to_redlock_fails_without_a_descriptor_for_each_node");
+    Child::without_environment().run(test, &format!("redlock://{hosts}?restart_delay=0s"));
 }

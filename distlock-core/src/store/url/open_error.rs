@@ -1,4 +1,4 @@
-//! Tells a wrong setting from a file that cannot be read just now.
+//! Distinguishes invalid settings from transient errors in reading a file.
 
 use std::io;
 
@@ -7,7 +7,7 @@ use crate::{
     util::shortage::is_shortage,
 };
 
-/// Why a URL gives no store.
+/// The reason why a store could not be created from a URL.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum OpenError {
     Invalid(String),

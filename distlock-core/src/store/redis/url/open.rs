@@ -33,6 +33,7 @@ impl RedisStore {
     ///
     /// # Errors
     /// Returns [`LockError::Config`] if the URL or one of its settings is invalid.
+    /// Returns a transient [`LockError::Store`] if the process has no file descriptor to spare for a certificate.
     pub fn open(url: &str) -> Result<Self, LockError> {
         let (endpoint, overrides) = parse(url, Kind::Server)?;
         Self::at(endpoint, RedisSettings::without_manager(overrides)?)
@@ -50,6 +51,7 @@ impl ClusterStore {
     ///
     /// # Errors
     /// Returns [`LockError::Config`] if `urls` is empty or a URL is invalid.
+    /// Returns a transient [`LockError::Store`] if the process has no file descriptor to spare for a certificate.
     pub fn open<'a>(urls: impl IntoIterator<Item = &'a str>) -> Result<Self, LockError> {
         let (seeds, overrides) = seeds(urls)?;
         Self::at(seeds, RedisSettings::without_manager(overrides)?)

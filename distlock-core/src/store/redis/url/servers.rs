@@ -12,6 +12,7 @@ use crate::{
         factory::Opened,
         redis::{
             Endpoint,
+            errors::is_local_shortage,
             settings::{Login, RedisSettings, Role, Tls},
         },
         retry::wait_for_lookups,
@@ -190,11 +191,13 @@ fn reject_duplicates(servers: Vec<Endpoint>) -> Result<Vec<Endpoint>, LockError>
 }
 
 /// Fails if a node is unsupported, or if two addresses lead to the same server, which would count twice
-/// towards a majority. Checks that time out are skipped.
+/// towards a majority. Checks that time out are skipped. They are not repeated, so a lack of descriptors is an error.
 async fn check_nodes(nodes: &[Arc<RedisStore>]) -> Result<(), StoreError> {
     let probes = nodes.iter().map(|node| async {
         match timeout(NODE_CHECK_TIMEOUT, node.probe()).await {
-            Ok(Err(error)) if error.kind() == StoreErrorKind::Unfit => Err(error),
+            Ok(Err(error)) if error.kind() == StoreErrorKind::Unfit || is_local_shortage(&error) => {
+                Err(error)
+            }
             _ => Ok(timeout(NODE_CHECK_TIMEOUT, node.run_id()).await.ok().flatten()),
         }
     });
