@@ -36,7 +36,7 @@ whole_workspace=(--workspace --all-features)
 # and replace the core's mutexes, and the benchmarks and `upgrade`, which have no test that would run.
 packages=("${whole_workspace[@]}")
 for package in distlock-cli exactly_once fenced_writes monitored_orders tonic_orders faults protocol-model \
-    compile-time file-bench postgres-bench size upgrade; do
+    compile-time file-bench fingerprint-bench postgres-bench size upgrade; do
     packages+=(--exclude "$package")
 done
 # These have `test = false` in Cargo.toml, so Cargo only builds them by name.

@@ -5,5 +5,6 @@
 //! code of distlock, tokio and the drivers again.
 
 mod attribute;
+mod fingerprints;
 #[cfg(all(feature = "actix-web", feature = "testing"))]
 mod testing;

@@ -15,7 +15,10 @@ use std::collections::BTreeSet;
 
 use sha2::{Digest, Sha256};
 
-use crate::util::{hex::Hex, json::Struct};
+use crate::util::{
+    hex::Hex,
+    json::{Rope, Struct},
+};
 
 /// The first word of a payload.
 const FORMAT: &str = "sha256";
@@ -85,6 +88,14 @@ impl Fingerprint {
         let mut hasher = FingerprintHasher::new(scheme);
         hasher.part(bytes);
         hasher.finish()
+    }
+
+    /// Like [`of`](Self::of) and [`with_loose_form`](Self::with_loose_form), for the two encodings of a value.
+    pub(super) fn of_encodings(scheme: &'static str, exact: &Rope, loose: &Rope) -> Self {
+        let (mut hasher, mut loose_hasher) = (FingerprintHasher::new(scheme), Sha256::new());
+        add_rope(&mut hasher.values, exact);
+        add_rope(&mut loose_hasher, loose);
+        Self { loose: loose_hasher.finalize().into(), ..hasher.finish() }
     }
 
     /// Adds something that a deployment can change, such as the template. Across such a change,
@@ -161,6 +172,12 @@ fn hash(parts: &[&[u8]]) -> Hash {
 fn add_part(hasher: &mut Sha256, part: &[u8]) {
     hasher.update((part.len() as u64).to_be_bytes());
     hasher.update(part);
+}
+
+/// Like [`add_part`], without copying the rope's bytes into one slice.
+fn add_rope(hasher: &mut Sha256, part: &Rope) {
+    hasher.update((part.len() as u64).to_be_bytes());
+    part.chunks().for_each(|chunk| hasher.update(chunk));
 }
 
 #[cfg(test)]

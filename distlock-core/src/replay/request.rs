@@ -78,7 +78,8 @@ impl ReplayRequest {
     /// happens if their types or their structs' fields differ, for example after a deployment, or if the
     /// values differ only in the order of a list.
     ///
-    /// Do not include values that change between retries, such as the current time.
+    /// Do not include values that change between retries, such as the current time. This method hashes `value` on the
+    /// caller's thread, so limit the size of an untrusted request.
     ///
     /// # Changing a fingerprint
     /// Pass a struct with named fields instead of a tuple. This method sees only the value and its type, so

@@ -3,12 +3,19 @@
 //! `serde_json` cannot do this. Any crate in the program can turn on its `preserve_order` feature, it rejects
 //! map keys such as tuples, and it does not tell a struct's fields from a map's keys.
 //!
-//! The hash of [`Form::Exact`] is stored in completion records, so the encoding must not change.
+//! The hashes of both forms are stored in completion records, so the encoding must not change.
+//! `tests/api/fingerprints` compares it with a frozen copy.
 
-use std::{any::type_name, collections::BTreeSet, fmt::Display};
+use std::{
+    any::type_name,
+    collections::BTreeSet,
+    fmt::{Display, Write},
+};
 
 use serde::{Serialize, Serializer, ser};
 use serde_json::{Error, Result};
+
+use super::rope::{Cut, Rope};
 
 /// The definition of a struct in a request. A deployment that changes it also changes the request's values.
 #[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,10 +41,12 @@ pub(crate) enum Form {
 
 /// An encoded value.
 pub(crate) struct Canonical {
-    pub(crate) bytes: Vec<u8>,
+    pub(crate) bytes: Rope,
     /// All structs in the value, including the fields that `skip_serializing_if` omitted.
     pub(crate) structs: BTreeSet<Struct<'static>>,
     form: Form,
+    /// The text of the latest number. The next number reuses its memory.
+    number: String,
 }
 
 // Each value starts with one of these tags. A scalar continues with its length and its bytes. A list or a map
@@ -57,20 +66,29 @@ impl Canonical {
     /// # Errors
     /// Fails if the value's `Serialize` implementation does.
     pub(crate) fn of(value: &(impl Serialize + ?Sized), form: Form) -> Result<Self> {
-        let mut canonical = Self { bytes: Vec::new(), structs: BTreeSet::new(), form };
+        let mut canonical =
+            Self { bytes: Rope::default(), structs: BTreeSet::new(), form, number: String::new() };
         value.serialize(&mut canonical)?;
         Ok(canonical)
     }
 
-    fn scalar(&mut self, tag: u8, bytes: &[u8]) {
+    fn begin_scalar(&mut self, tag: u8, length: usize) {
         self.bytes.push(tag);
-        self.bytes.extend((bytes.len() as u64).to_be_bytes());
+        self.bytes.extend(&(length as u64).to_be_bytes());
+    }
+
+    fn scalar(&mut self, tag: u8, bytes: &[u8]) {
+        self.begin_scalar(tag, bytes.len());
         self.bytes.extend(bytes);
     }
 
     /// Numbers are encoded as text, so that changing a field from `u32` to `u64` changes nothing.
-    fn text(&mut self, tag: u8, value: impl Display) {
-        self.scalar(tag, value.to_string().as_bytes());
+    fn number(&mut self, value: impl Display) -> Result<()> {
+        self.number.clear();
+        write!(self.number, "{value}").map_err(ser::Error::custom)?;
+        self.begin_scalar(NUMBER, self.number.len());
+        self.bytes.extend_with_digits(&self.number);
+        Ok(())
     }
 
     /// Writes the name of an enum variant. The variant's content must follow.
@@ -89,7 +107,7 @@ impl Canonical {
 pub(crate) struct Items<'a> {
     canonical: &'a mut Canonical,
     /// Where each item starts in the output, if the items are to be sorted.
-    starts: Option<Vec<usize>>,
+    starts: Option<Vec<Cut>>,
     /// Has no fields unless this is a struct.
     shape: Struct<'static>,
 }
@@ -98,19 +116,15 @@ impl Items<'_> {
     /// Starts an item. For a map, `value` is the entry's key.
     fn item(&mut self, value: &(impl Serialize + ?Sized)) -> Result<()> {
         if let Some(starts) = &mut self.starts {
-            starts.push(self.canonical.bytes.len());
+            starts.push(self.canonical.bytes.cut());
         }
         value.serialize(&mut *self.canonical)
     }
 
     fn finish(self) {
         let bytes = &mut self.canonical.bytes;
-        if let Some(mut bounds) = self.starts {
-            bounds.push(bytes.len());
-            let mut items: Vec<_> = bounds.windows(2).map(|item| &bytes[item[0]..item[1]]).collect();
-            items.sort_unstable();
-            let sorted = items.concat();
-            bytes[bounds[0]..].copy_from_slice(&sorted);
+        if let Some(starts) = self.starts {
+            bytes.sort_from(starts);
         }
         bytes.push(END);
         if !self.shape.fields.is_empty() {
@@ -119,11 +133,10 @@ impl Items<'_> {
     }
 }
 
-macro_rules! scalars {
-    ($($method:ident($type:ty) => $tag:ident,)*) => {$(
+macro_rules! numbers {
+    ($($method:ident($type:ty),)*) => {$(
         fn $method(self, value: $type) -> Result<()> {
-            self.text($tag, value);
-            Ok(())
+            self.number(value)
         }
     )*};
 }
@@ -139,22 +152,33 @@ impl<'a> Serializer for &'a mut Canonical {
     type SerializeStruct = Items<'a>;
     type SerializeStructVariant = Items<'a>;
 
-    scalars! {
-        serialize_bool(bool) => BOOL,
-        serialize_i8(i8) => NUMBER,
-        serialize_i16(i16) => NUMBER,
-        serialize_i32(i32) => NUMBER,
-        serialize_i64(i64) => NUMBER,
-        serialize_i128(i128) => NUMBER,
-        serialize_u8(u8) => NUMBER,
-        serialize_u16(u16) => NUMBER,
-        serialize_u32(u32) => NUMBER,
-        serialize_u64(u64) => NUMBER,
-        serialize_u128(u128) => NUMBER,
-        serialize_f32(f32) => NUMBER,
-        serialize_f64(f64) => NUMBER,
-        serialize_char(char) => STRING,
-        serialize_str(&str) => STRING,
+    numbers! {
+        serialize_i8(i8),
+        serialize_i16(i16),
+        serialize_i32(i32),
+        serialize_i64(i64),
+        serialize_i128(i128),
+        serialize_u8(u8),
+        serialize_u16(u16),
+        serialize_u32(u32),
+        serialize_u64(u64),
+        serialize_u128(u128),
+        serialize_f32(f32),
+        serialize_f64(f64),
+    }
+
+    fn serialize_bool(self, value: bool) -> Result<()> {
+        self.scalar(BOOL, if value { b"true" } else { b"false" });
+        Ok(())
+    }
+
+    fn serialize_char(self, value: char) -> Result<()> {
+        self.serialize_str(value.encode_utf8(&mut [0; 4]))
+    }
+
+    fn serialize_str(self, value: &str) -> Result<()> {
+        self.scalar(STRING, value.as_bytes());
+        Ok(())
     }
 
     fn serialize_bytes(self, bytes: &[u8]) -> Result<()> {

@@ -1,14 +1,17 @@
 //! Serialises results and fingerprints.
 //!
 //! - [`canonical`] encodes a `Serialize` value, independent of the order of its maps.
+//! - [`rope`] holds that encoding.
 
 use std::io;
 
 use serde::{Serialize, de::DeserializeOwned};
 
 mod canonical;
+mod rope;
 
 pub(crate) use canonical::{Canonical, Form, Struct};
+pub(crate) use rope::Rope;
 
 /// A result that can be stored in a completion record.
 pub(crate) struct StoredJson {

@@ -55,6 +55,19 @@ async fn pay(locks: &LockManager, amount: usize, call: Call) -> Outcome {
     call.work(guard).await
 }
 
+/// Has the fingerprint of a nested value, in which only `amount` varies. It prints no grant, and needs no further line.
+/// The versions that have readers also have `fingerprint`.
+#[cfg(feature = "readers")]
+async fn place_order(request: LockRequest, amount: usize, call: Call) -> Outcome {
+    use std::collections::HashSet;
+
+    let item =
+        |name| (name, Some(vec![vec![1e308, -1.5e-300], vec![], vec![0.5]]), HashSet::from([3, amount, 1]));
+    let order = HashMap::from([("b", vec![item("z"), item("y")]), ("a", vec![item("x")])]);
+    let request = request.once(WINDOW).replay().fingerprint(&order);
+    Ok(request.run_once(async { Ok::<_, LockError>(format!("result of {}", call.name)) }).await??.value)
+}
+
 async fn make_call(locks: LockManager, kind: String, number: usize, call: Call) {
     let name = call.name.clone();
     let request = locks.lock("k");
@@ -66,6 +79,8 @@ async fn make_call(locks: LockManager, kind: String, number: usize, call: Call) 
         "reader" => call.run(request.shared().wait_forever()).await,
         "once" => call.run(request.once(WINDOW).wait_forever()).await,
         "replay" => pay(&locks, number, call).await,
+        #[cfg(feature = "readers")]
+        "nested" => place_order(request, number, call).await,
         _ => Err(format!("unknown kind `{kind}`").into()),
     };
     // The versions may word their errors differently.
