@@ -2,21 +2,20 @@
 
 use std::path;
 
+use distlock_core::__private::without_login;
+
 const INVALID_HOST: &str = "(invalid host)";
 
 /// Returns the servers and the database that `url` refers to. `variable` reads an environment variable.
 pub(crate) fn server_name(url: &str, variable: impl Fn(&str) -> Option<String>) -> String {
-    if let Some((_, rest)) =
-        url.trim().split_once(':').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("file"))
-    {
+    let Some((scheme, rest)) = without_login(url) else { return INVALID_HOST.to_owned() };
+    if scheme.eq_ignore_ascii_case("file") {
         // A path has no login, and may contain `@`.
         let path = rest.strip_prefix("//").unwrap_or(rest).split('?').next().unwrap_or_default();
         // A relative path is another directory for a process that was started elsewhere.
         let resolved = path::absolute(path).ok().filter(|_| !path.starts_with('/'));
         return resolved.map_or_else(|| path.to_owned(), |path| path.display().to_string());
     }
-    let (scheme, rest) = url.trim().split_once("://").unwrap_or_default();
-    let rest = without_login(rest);
     let (location, parameters) = rest.split_once('?').unwrap_or((rest, ""));
     // An `@` is only left here if a password contains `/`.
     let location = location.rsplit('@').next().unwrap_or_default().trim();
@@ -36,16 +35,6 @@ fn has_connection_string(hosts: &str) -> bool {
     let hosts = hosts.to_ascii_lowercase().replace("%2c", ",");
     let mut names = hosts.split(',').filter(|host| !host.starts_with('/'));
     names.any(|name| ["=", ";", "%3d", "%3b"].iter().any(|sign| name.contains(sign)))
-}
-
-/// Removes `user:password@`, by the same rule as the PostgreSQL store: the password may contain `?` and `@`, but
-/// in `host?password=a@b`, the `@` belongs to a parameter.
-fn without_login(rest: &str) -> &str {
-    let before_path = rest.split('/').next().unwrap_or_default();
-    let is_in_parameter =
-        |at: usize| rest[..at].split_once('?').is_some_and(|(_, after)| after.contains('='));
-    let end = before_path.rmatch_indices('@').map(|(at, _)| at).find(|&at| !is_in_parameter(at));
-    end.map_or(rest, |at| &rest[at + 1..])
 }
 
 /// As in libpq, a parameter replaces the same part of `location`, and the environment provides the defaults.
@@ -76,7 +65,55 @@ fn postgres_name(location: &str, parameters: &str, variable: impl Fn(&str) -> Op
 
 #[cfg(test)]
 mod tests {
+    use std::iter::repeat_with;
+
+    use distlock_core::LockManager;
+
     use super::server_name;
+
+    /// Returns a password with many of the characters that mean something in a URL.
+    fn random_password(rng: &mut fastrand::Rng) -> String {
+        let (length, symbols) =
+            (rng.usize(1..14), ['?', '?', '=', '=', '@', ':', '&', '/', '#', '%', ',', ';', '+']);
+        repeat_with(|| if rng.bool() { rng.alphanumeric() } else { symbols[rng.usize(..symbols.len())] })
+            .take(length)
+            .collect()
+    }
+
+    #[test]
+    fn no_part_of_a_password_is_shown_if_the_store_accepts_the_url() {
+        let (mut rng, mut accepted_with_parameter) = (fastrand::Rng::with_seed(140), 0);
+        for _ in 0..2000 {
+            let raw = random_password(&mut rng);
+            let encoded = raw.bytes().map(|byte| format!("%{byte:02X}")).collect::<Vec<_>>().concat();
+            for (template, named) in [
+                ("postgres://app:PASSWORD@db:5432/shop", "db:5432/shop"),
+                ("postgresql://:PASSWORD@db?namespace=shop", "db"),
+                ("postgres://db:5432?password=PASSWORD", "db:5432"),
+                ("postgres://app@db/shop?password=PASSWORD", "db/shop"),
+                ("redis://app:PASSWORD@cache:6379/2", "cache:6379/2"),
+                ("redis://cache?pass=PASSWORD", "cache"),
+                ("redlock://:PASSWORD@h1,h2,h3", "h1,h2,h3"),
+                ("redis-sentinel://:PASSWORD@h1,h2/orders", "h1,h2/orders"),
+                ("unix:///run/redis.sock?pass=PASSWORD", "/run/redis.sock"),
+            ] {
+                for password in [&raw, &encoded] {
+                    let url = template.replace("PASSWORD", password);
+                    // `build` does not connect.
+                    match LockManager::builder().url(&*url).build() {
+                        Ok(_) => assert_eq!(server_name(&url, |_| None), named, "{url}"),
+                        Err(error) if *password == encoded => panic!("{url}: {error}"),
+                        Err(_) => continue,
+                    }
+                    let looks_like_parameter =
+                        password.split_once('?').is_some_and(|(_, rest)| rest.contains('='));
+                    accepted_with_parameter +=
+                        usize::from(looks_like_parameter && template.contains(":PASSWORD"));
+                }
+            }
+        }
+        assert!(accepted_with_parameter > 100, "{accepted_with_parameter}");
+    }
 
     #[test]
     fn servers_are_named_without_credentials() {
@@ -99,6 +136,9 @@ mod tests {
             ("postgres://db/shop?password=se@cret", "db/shop"),
             ("postgresql://app@h1:5432,[::1]:5433/shop", "h1:5432,[::1]:5433/shop"),
             ("postgres://[::1]", "[::1]"),
+            ("postgres://app:Tr0ub4dor?x=3@127.0.0.1:5432/shop", "127.0.0.1:5432/shop"),
+            ("\u{feff}postgres://app:Tr0ub4dor?x=3@db/shop", "db/shop"),
+            ("postgres://db:5432?user=me@example&password=se@cret", "db:5432"),
             ("redlock://h1:6380,password=sec/ret=,ssl=True", "(invalid host)"),
             ("postgres://db%3Bpassword%3Dsecret/shop", "(invalid host)"),
             ("postgres:///shop?host=/tmp,password=secret", "(invalid host)"),

@@ -9,6 +9,7 @@ mod holders;
 #[cfg(target_os = "linux")]
 mod many_keys;
 mod open_transactions;
+mod passwords;
 mod patterns;
 mod postgres;
 mod postgres_schema;

@@ -232,7 +232,7 @@ impl Keywords {
 }
 
 /// Splits off `user[:password]@`. As in libpq, the password may contain `?`, and as in sqlx, it may contain `@`.
-fn split_login(url: &str) -> (&str, &str) {
+pub(in crate::store) fn split_login(url: &str) -> (&str, &str) {
     let before_path = url.split('/').next().unwrap_or_default();
     // The `@` belongs to a parameter in `host:5432?user=me@example`, but not in `me:pass?x=y@host`.
     let is_in_parameter = |at: usize| {

@@ -36,6 +36,7 @@ mod tls;
 mod verifier;
 
 pub(super) use keywords::Keywords;
+pub(in crate::store) use keywords::split_login;
 
 const DEFAULT_PORT: u16 = 5432;
 

@@ -117,7 +117,7 @@ pub(in crate::store) fn parse(
 }
 
 /// Splits off `user:password@`, including the `@`.
-fn split_login(rest: &str) -> (&str, &str) {
+pub(in crate::store) fn split_login(rest: &str) -> (&str, &str) {
     let authority = rest.split(['/', '?']).next().unwrap_or_default();
     rest.split_at(authority.rfind('@').map_or(0, |at| at + 1))
 }
