@@ -227,6 +227,7 @@ fn random_command(pair: &mut Pair) -> Words {
         "PEXPIRE K T",
         "ZADD K N M",
         "ZADD K XX CH N M",
+        "ZADD K XX INCR 0 M",
         "ZADD K N M 7 b",
         "ZCARD K",
         "ZCOUNT K N +inf",

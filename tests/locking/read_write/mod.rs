@@ -10,6 +10,7 @@ use tokio::task::JoinHandle;
 
 mod backlog;
 mod client;
+mod coarse_clock;
 mod deployments;
 mod exclusion;
 mod fairness;

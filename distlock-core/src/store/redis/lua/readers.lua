@@ -55,11 +55,12 @@ local PAGE = 32
 -- A polling writer repeats its request at least every 250 ms. It does not remove its entry when it gives up.
 local POLLER_SILENT_AFTER_US = 1200000
 
--- Returns the value of a lock that is opened now. With the microseconds, these readers have another holder id than the ones before
--- them.
-local function new_stand_in()
+-- Returns the value of a lock that `reader` opens now. With the microseconds, these readers have another holder id than the ones before
+-- them. On a clock without microseconds, three random digits of the reader's token take their place.
+local function new_stand_in(reader)
   local now_ms = math.floor(now / 1000)
-  return string.format('%08x-%04x-8%03x%s +', math.floor(now_ms / 65536), now_ms % 65536, now % 1000, STAND_IN)
+  local digits = now % 1000 ~= 0 and string.format('%03x', now % 1000) or string.sub(reader, 16, 18)
+  return string.format('%08x-%04x-8%s%s +', math.floor(now_ms / 65536), now_ms % 65536, digits, STAND_IN)
 end
 
 local function run_queue(releaser)
@@ -80,9 +81,14 @@ end
 
 -- Restarts the lease of a reader. Returns false if `reader` is not one.
 local function extend(reader, ttl)
-  local is_member = redis.call('ZADD', KEYS[READERS], 'XX', 'CH', whole(now + ttl * 1000), reader) == 1
+  local has_changed = redis.call('ZADD', KEYS[READERS], 'XX', 'CH', whole(now + ttl * 1000), reader) == 1
   -- Without the stand-in, the set is left over from a lock that was force-unlocked.
-  return is_member and is_open and follow_longest_lease()
+  if not is_open then
+    return false
+  end
+  -- On a coarse clock, a reader's score can stay the same. `XX INCR 0` does what ZSCORE does, and needs no further ACL rule.
+  local is_member = has_changed or redis.call('ZADD', KEYS[READERS], 'XX', 'INCR', '0', reader)
+  return is_member and follow_longest_lease()
 end
 
 local function is_live(queued_at, waited, channel)
@@ -224,7 +230,7 @@ else
   end
   -- The requester now holds the lock alone, and opens it. A reader of an earlier stand-in must not become a holder again.
   redis.call('DEL', KEYS[READERS])
-  redis.call('SET', KEYS[LOCK], new_stand_in(), 'KEEPTTL')
+  redis.call('SET', KEYS[LOCK], new_stand_in(requester), 'KEEPTTL')
   cutoff = find_cutoff(math.huge, true)
 end
 redis.call('ZADD', KEYS[READERS], whole(now + ttl * 1000), requester)

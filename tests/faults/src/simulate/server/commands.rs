@@ -155,6 +155,10 @@ fn perform(core: &mut Core, caller: &Caller, name: &str, words: &[Vec<u8>]) -> R
                 data.change(key, |members| members.get_mut(member).map(|old| std::mem::replace(old, score)))?;
             Reply::Int(old.is_some_and(|old| old.total_cmp(&score).is_ne()).into())
         }
+        ("ZADD", [key, xx, incr, zero, member]) if xx == b"XX" && incr == b"INCR" && zero == b"0" => {
+            let score = data.read(key, |members: &Map| members.get(member).copied())?;
+            score.map_or(Reply::Nil, |score| Reply::text(format!("{score}")))
+        }
         ("ZCARD", [key]) => count(data.read(key, |members: &Map| members.len())?),
         ("ZADD", [key, pairs @ ..]) if pairs.len() == 2 || pairs.len() == 4 => {
             let scored =
