@@ -61,6 +61,7 @@ async fn fulfil_order(shop: Shop, order: Order) -> Result<Receipt, Status> {
 /// `outbox_payments` example.
 #[distributed_lock(key = "order:{order.id}", wait = "5s", detach, max_hold = "1m", locks = shop.locks)]
 async fn refund_order(shop: Shop, order: Order) -> Result<Receipt, Status> {
+    println!("refunding order {}", order.id);
     tokio::time::sleep(shop.work).await; // Simulates a database write.
     Ok(Receipt { order_id: order.id, status: "refunded".to_owned() })
 }

@@ -62,6 +62,11 @@ async fn fulfil(client: &OrdersClient<Channel>, id: u64) -> Result<String, Statu
     client.clone().fulfil(Order { id }).await.map(|receipt| receipt.into_inner().status)
 }
 
+/// Calls `Refund`. Returns the receipt's status.
+async fn refund(client: &OrdersClient<Channel>, id: u64) -> Result<String, Status> {
+    client.clone().refund(Order { id }).await.map(|receipt| receipt.into_inner().status)
+}
+
 /// Checks the code, reason and retry delay that a client sees in an error status.
 fn check_refusal(status: &Status, code: Code, reason: &str, retry: impl Fn(Duration) -> bool) {
     assert_eq!(status.code(), code, "{status}");
@@ -91,6 +96,28 @@ async fn calls_for_one_order_run_one_at_a_time() {
 }
 
 #[tokio::test]
+async fn fulfil_does_not_wait_for_a_locked_order() {
+    let server = RedisServer::start();
+    let api = Api::start(&server, 0);
+    let locks = LockManager::connect(server.url_with_long_timeouts()).await.unwrap();
+    let _holder = locks.lock("order:42").ttl(Duration::from_secs(600)).acquire().await.unwrap();
+    let before = server.calls(&["zadd"]).await;
+    assert_eq!(fulfil(&api.client().await, 42).await.unwrap_err().code(), Code::Aborted);
+    assert_eq!(server.calls(&["zadd"]).await, before, "the call has joined the wait queue");
+}
+
+#[tokio::test]
+async fn an_order_is_free_when_its_call_has_returned() {
+    let server = RedisServer::start();
+    let api = Api::start(&server, 0);
+    let client = api.client().await;
+    assert_eq!(fulfil(&client, 42).await.unwrap(), "fulfilled");
+    assert!(!server.has("lock:order:42").await);
+    assert_eq!(refund(&client, 42).await.unwrap(), "refunded");
+    assert!(!server.has("lock:order:42").await);
+}
+
+#[tokio::test]
 async fn with_wait_a_call_for_the_same_order_is_served_later() {
     let server = RedisServer::start();
     let api = Api::start(&server, 0);
@@ -106,16 +133,25 @@ async fn with_wait_a_call_for_the_same_order_is_served_later() {
 
 #[tokio::test]
 async fn an_order_stays_locked_after_its_client_disconnects() {
-    let server = RedisServer::start();
-    let mut api = Api::start(&server, 600_000);
-    let client = api.client().await;
-    let call = tokio::spawn(async move { fulfil(&client, 7).await });
-    // `detach` only protects a function that has started, and Redis has the key slightly earlier.
-    assert_eq!(in_time(SOON, api.output.next_line()).await.unwrap().unwrap(), "fulfilling order 7");
-    call.abort();
-    // A refund waits for the lock, so it would start if the disconnect released the key.
-    let refund = in_time(3 * SOON, api.client().await.refund(Order { id: 7 })).await;
-    assert_eq!(refund.unwrap_err().code(), Code::Aborted);
+    for work in ["fulfilling", "refunding"] {
+        let server = RedisServer::start();
+        let mut api = Api::start(&server, 600_000);
+        let client = api.client().await;
+        let call = tokio::spawn(async move {
+            if work == "fulfilling" { fulfil(&client, 7).await } else { refund(&client, 7).await }
+        });
+        // `detach` only protects a function that has started, and Redis has the key slightly earlier.
+        assert_eq!(in_time(SOON, api.output.next_line()).await.unwrap().unwrap(), format!("{work} order 7"));
+        call.abort();
+        // A refund waits for the lock, so it would start if the disconnect released the key.
+        let other_client = api.client().await;
+        tokio::select! {
+            refunded = in_time(3 * SOON, refund(&other_client, 7)) => {
+                assert_eq!(refunded.unwrap_err().code(), Code::Aborted);
+            }
+            line = api.output.next_line() => panic!("a second call has started while {work}: {line:?}"),
+        }
+    }
 }
 
 #[tokio::test]
