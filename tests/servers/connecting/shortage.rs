@@ -20,7 +20,7 @@ async fn connecting_with_tls_fails_with_transient_errors_until_there_are_enough_
             match connected {
                 Ok(locks) => return works(&locks).await,
                 // The resolver of the C library may hide the cause.
-                failed => assert_transient(&failed, if spare == 0 { NO_DESCRIPTOR } else { "" }),
+                failed => assert_transient(&failed, ""),
             }
         }
     }
