@@ -27,6 +27,8 @@ pub const MAX_TTL: Duration = Duration::from_secs(366 * 24 * 60 * 60);
 /// The maximum length of a key: 4,096 bytes of UTF-8, excluding the namespace.
 pub const MAX_KEY_BYTES: usize = 4096;
 /// The maximum number of [permits](crate::LockRequest::permits) of a semaphore on a built-in store: 10,000.
+// Do not raise this without changing `permit_set.lua`. It reads a permit's number from the leading digits of a score, and
+// Redis 7.2 prints a fractional score with an exponent from 10,000 on.
 pub const MAX_BUILT_IN_PERMITS: usize = 10_000;
 /// The default of [`Capabilities::max_permits`](crate::Capabilities::max_permits).
 // Hidden, because the name suggests the limit of every store. Existing programs use it.

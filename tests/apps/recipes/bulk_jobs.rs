@@ -18,7 +18,7 @@ const DEPOSIT: i64 = 7;
 const INTEREST: i64 = 100;
 
 const READ: &str = "SELECT cents FROM accounts WHERE id = $1";
-const READ_FOR_UPDATE: &str = "SELECT cents FROM accounts WHERE id = $1 FOR UPDATE";
+const LOCKING_READ: &str = "SELECT cents FROM accounts WHERE id = $1 FOR NO KEY UPDATE";
 const WRITE: &str = "UPDATE accounts SET cents = $2 WHERE id = $1";
 
 #[derive(Clone)]
@@ -103,8 +103,8 @@ impl Bank {
 }
 
 #[tokio::test]
-async fn a_deposit_that_reads_before_the_job_only_keeps_the_interest_with_for_update() {
-    for (read, gain) in [(READ, DEPOSIT), (READ_FOR_UPDATE, DEPOSIT + INTEREST)] {
+async fn a_deposit_that_reads_before_the_job_only_keeps_the_interest_with_a_row_lock() {
+    for (read, gain) in [(READ, DEPOSIT), (LOCKING_READ, DEPOSIT + INTEREST)] {
         let bank = Bank::start().await;
         let job = bank.separately(|bank| async move { bank.pay_interest(async {}).await });
         bank.deposit(read, bank.run_until_blocked(job.clone())).await.unwrap();
@@ -114,8 +114,8 @@ async fn a_deposit_that_reads_before_the_job_only_keeps_the_interest_with_for_up
 }
 
 #[tokio::test]
-async fn a_deposit_that_reads_during_the_job_only_keeps_the_interest_with_for_update() {
-    for (read, gain) in [(READ, DEPOSIT), (READ_FOR_UPDATE, DEPOSIT + INTEREST)] {
+async fn a_deposit_that_reads_during_the_job_only_keeps_the_interest_with_a_row_lock() {
+    for (read, gain) in [(READ, DEPOSIT), (LOCKING_READ, DEPOSIT + INTEREST)] {
         let bank = Bank::start().await;
         let deposit = bank.separately(|bank| async move { bank.deposit(read, async {}).await });
         bank.pay_interest(bank.run_until_blocked(deposit.clone())).await.unwrap();
@@ -125,10 +125,10 @@ async fn a_deposit_that_reads_during_the_job_only_keeps_the_interest_with_for_up
 }
 
 #[tokio::test]
-async fn a_job_that_reads_the_balances_only_keeps_a_deposit_with_for_update() {
-    for (read, gain) in [(READ, INTEREST), (READ_FOR_UPDATE, DEPOSIT + INTEREST)] {
+async fn a_job_that_reads_the_balances_only_keeps_a_deposit_with_a_row_lock() {
+    for (read, gain) in [(READ, INTEREST), (LOCKING_READ, DEPOSIT + INTEREST)] {
         let bank = Bank::start().await;
-        let deposit = bank.separately(|bank| async move { bank.deposit(READ_FOR_UPDATE, async {}).await });
+        let deposit = bank.separately(|bank| async move { bank.deposit(LOCKING_READ, async {}).await });
         bank.read_and_pay_interest(read, bank.run_until_blocked(deposit.clone())).await.unwrap();
         deposit.await;
         assert_eq!(bank.gain().await, gain, "{read}");
@@ -136,7 +136,9 @@ async fn a_job_that_reads_the_balances_only_keeps_a_deposit_with_for_update() {
 }
 
 mod statements {
-    use super::{Bank, DEPOSIT, EVENTUALLY, LockError, READ, in_time, with_manager};
+    use futures_util::{FutureExt, future::join};
+
+    use super::{Bank, DEPOSIT, EVENTUALLY, LOCKING_READ, LockError, READ, in_time, with_manager};
 
     include!("short/statements.rs");
 
@@ -157,5 +159,31 @@ mod statements {
         assert!(matches!(error.downcast_ref(), Some(LockError::AlreadyDone { .. })), "{error}");
         let statements = "SELECT string_agg(statements::text, ' ' ORDER BY account) FROM statements";
         assert_eq!(bank.server.value::<String>(statements).await, "(1,2026-12,10000) (2,2026-12,0)");
+    }
+
+    /// The job's foreign key locks each account with `FOR KEY SHARE`, in the order of the table. The transfer locks its two
+    /// accounts in the other order.
+    #[tokio::test]
+    async fn a_transfer_deadlocks_with_the_pages_job_only_with_for_update() {
+        const FOR_UPDATE: &str = "SELECT cents FROM accounts WHERE id = $1 FOR UPDATE";
+        for (read, deadlocks) in [(FOR_UPDATE, 1), (LOCKING_READ, 0)] {
+            let bank = Bank::start().await;
+            let mut client = bank.server.client().await;
+            let mut transfer = bank.pool.begin().await.unwrap();
+            sqlx::query(read).bind(2_i64).execute(&mut *transfer).await.unwrap();
+            let job = with_manager(bank.locks.clone(), issue_statements(&mut client, "2026-12"));
+            let job = job.map(|issued| issued.map_err(|error| format!("{error:?}"))).shared();
+            bank.run_until_blocked(job.clone().map(drop)).await;
+            let finish = async {
+                sqlx::query(read).bind(1_i64).execute(&mut *transfer).await?;
+                transfer.commit().await
+            };
+            let (issued, transferred) = in_time(EVENTUALLY, join(job, finish)).await;
+            let errors = Vec::from_iter(
+                issued.err().into_iter().chain(transferred.err().map(|error| format!("{error:?}"))),
+            );
+            assert_eq!(errors.len(), deadlocks, "{read}: {errors:?}");
+            assert!(errors.iter().all(|error| error.contains("deadlock detected")), "{errors:?}");
+        }
     }
 }

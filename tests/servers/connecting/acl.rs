@@ -6,14 +6,14 @@ use std::{
     time::Duration,
 };
 
-use distlock::{Key, LockError, LockManager, RedisStore, Store};
+use distlock::{Key, LockError, LockManager, RedisStore, Store, StoreErrorKind};
 use distlock_store_tests::{contract, hand_over, heal, permits, quorum_node};
 use futures_util::future::join_all;
 use test_support::{RedisServer, eventually, in_time};
 use tokio::task::yield_now;
 use tracing::subscriber::set_default;
 
-use super::{SOON, renews_by_set, warnings::Warnings};
+use super::{Directory, SOON, fault, lazy, renews_by_set, warnings::Warnings, works};
 use crate::long_timeouts;
 
 /// The rules of a line `ACL SETUSER locks ..` in docs/redis.md, which follows a heading of this text.
@@ -63,6 +63,36 @@ async fn refused(server: &RedisServer) -> Vec<String> {
 const MINUTE: Duration = Duration::from_secs(60);
 const ONE_SERVER: &str = "For locks, waiting and fencing tokens on one server:";
 const QUORUM: &str = "For each Redlock node:";
+
+#[tokio::test]
+async fn the_user_of_the_manual_only_survives_a_restart_and_a_failover_in_a_file() {
+    let files = Directory::new();
+    let line = rules(ONE_SERVER).join(" ").replace("ACL SETUSER", "user");
+    let file = files.write("users", &format!("{line}\n"));
+    // `include` reads the file as a part of `redis.conf`.
+    for setting in [&[][..], &["--include", &file], &["--aclfile", &file]] {
+        let mut primary = RedisServer::start_with(&[setting, &["--repl-diskless-sync-delay", "0"]].concat());
+        let port = primary.port().to_string();
+        let replica = RedisServer::start_with(&[setting, &["--replicaof", "127.0.0.1", &port]].concat());
+        if setting.is_empty() {
+            add_user_of_the_manual(&primary).await;
+        }
+        works(&lazy(&url(&primary))).await;
+        primary.command::<()>(&["SET", "copied", "yes"]).await;
+        eventually(SOON, || replica.has("copied")).await;
+
+        replica.command::<()>(&["REPLICAOF", "NO", "ONE"]).await;
+        primary.restart();
+        for server in [&primary, &replica] {
+            let locks = lazy(&url(server));
+            if setting.is_empty() {
+                assert_eq!(fault(&locks).await, StoreErrorKind::Refused);
+            } else {
+                locks.lock("later").run(async {}).await.unwrap();
+            }
+        }
+    }
+}
 
 #[tokio::test]
 async fn the_user_of_the_manual_can_do_all_that_locks_need() {

@@ -6,6 +6,7 @@ use distlock::{LockManager, MemoryStore};
 
 mod cache;
 mod consumer;
+mod minimum_hold;
 mod savepoint;
 mod semaphores;
 mod traffic;
