@@ -17,13 +17,16 @@ pub(crate) fn server_name(url: &str, variable: impl Fn(&str) -> Option<String>) 
         return resolved.map_or_else(|| path.to_owned(), |path| path.display().to_string());
     }
     let (location, parameters) = rest.split_once('?').unwrap_or((rest, ""));
-    // An `@` is only left here if a password contains `/`.
-    let location = location.rsplit('@').next().unwrap_or_default().trim();
+    let location = location.trim();
     if ["postgres", "postgresql"].iter().any(|postgres| scheme.eq_ignore_ascii_case(postgres)) {
-        postgres_name(location, parameters, variable)
+        // An `@` is only left here if a password contains `/`, which the store rejects.
+        postgres_name(location.rsplit('@').next().unwrap_or_default().trim(), parameters, variable)
     } else if location.is_empty() {
         scheme.to_owned()
-    } else if has_connection_string(location.split('/').next().unwrap_or_default()) {
+    } else if location.starts_with('/') {
+        location.to_owned()
+    } else if rest.contains('@') || has_connection_string(location.split('/').next().unwrap_or_default()) {
+        // The store rejects both, because a part of a password may look like a host.
         INVALID_HOST.to_owned()
     } else {
         location.trim_end_matches('/').to_owned()
@@ -142,6 +145,8 @@ mod tests {
             ("redlock://h1:6380,password=sec/ret=,ssl=True", "(invalid host)"),
             ("postgres://db%3Bpassword%3Dsecret/shop", "(invalid host)"),
             ("postgres:///shop?host=/tmp,password=secret", "(invalid host)"),
+            ("redis://:se?cret@redis.internal", "(invalid host)"),
+            ("unix:///run/redis@6379/redis.sock", "/run/redis@6379/redis.sock"),
             ("unix:///run/a=b;c/redis.sock", "/run/a=b;c/redis.sock"),
         ] {
             assert_eq!(server_name(url, |_| None), named, "{url}");
