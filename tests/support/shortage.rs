@@ -12,6 +12,9 @@ use test_support::unprivileged;
 /// The URL of the store. It is only set in the child.
 const URL: &str = "DISTLOCK_SHORTAGE_URL";
 
+/// A function that begins a shortage, and the operating system's message for that shortage.
+pub(crate) type Kind = (fn() -> Shortage, &'static str);
+
 /// A shortage that lasts until the value is dropped.
 pub(crate) struct Shortage {
     resource: Resource,
@@ -23,7 +26,7 @@ impl Shortage {
     /// Opens files until only `spare` descriptors are left.
     pub(crate) fn of_descriptors(spare: usize) -> Self {
         let (resource, normal) = (Resource::Nofile, limit(Resource::Nofile, 128));
-        let mut files = Vec::from_iter(iter::from_fn(|| File::open("/dev/null").ok()));
+        let mut files: Vec<_> = iter::from_fn(|| File::open("/dev/null").ok()).collect();
         files.truncate(files.len() - spare);
         Self { resource, normal, _files: files }
     }
@@ -35,8 +38,7 @@ impl Shortage {
         Self { resource, normal, _files: Vec::new() }
     }
 
-    /// Returns both kinds, each with the operating system's message for it.
-    pub(crate) fn kinds() -> [(fn() -> Self, &'static str); 2] {
+    pub(crate) fn kinds() -> [Kind; 2] {
         [(|| Self::of_descriptors(0), NO_DESCRIPTOR), (Self::of_threads, NO_THREAD)]
     }
 }

@@ -36,7 +36,7 @@ const CASES: [&str; 4] = ["ordinary", "hostile", "results", "reference"];
 /// axum's default limit for a request body.
 const BODY_BYTES: usize = 2 << 20;
 
-/// serde_json rejects more than 128 levels.
+/// `serde_json` rejects more than 128 levels.
 const DEPTH: usize = 120;
 
 /// How long a quick operation is repeated in each round.
@@ -152,10 +152,10 @@ async fn compare(title: &str, variants: [(&str, &dyn Fn()); 2], rounds: usize) {
 
 fn report(title: &str, labels: [&str; 2], costs: &[Vec<Cost>; 2]) {
     println!("\n{title}:");
-    let times = costs.each_ref().map(|costs| Vec::from_iter(costs.iter().map(|cost| cost.0)));
+    let times = costs.each_ref().map(|costs| costs.iter().map(|cost| cost.0).collect::<Vec<_>>());
     for (variant, label) in labels.into_iter().enumerate() {
         print(&format!("{label}, µs"), &times[variant], 1);
-        print(&format!("{label}, MB"), &Vec::from_iter(costs[variant].iter().map(|cost| cost.1)), 1);
+        print(&format!("{label}, MB"), &costs[variant].iter().map(|cost| cost.1).collect::<Vec<_>>(), 1);
     }
     print("ratio of the times", &ratios(&times[1], &times[0]), 2);
 }

@@ -29,7 +29,9 @@ fn reference_line(value: &impl Serialize) -> String {
     let mut line = "sha256".to_owned();
     for unsalted in reference::fingerprint("", value).unwrap() {
         line.push(' ');
-        reference::hash(&[b"k", &unsalted]).iter().for_each(|byte| write!(line, "{byte:02x}").unwrap());
+        for byte in reference::hash(&[b"k", &unsalted]) {
+            write!(line, "{byte:02x}").unwrap();
+        }
     }
     line
 }

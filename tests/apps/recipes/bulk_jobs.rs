@@ -179,9 +179,8 @@ mod statements {
                 transfer.commit().await
             };
             let (issued, transferred) = in_time(EVENTUALLY, join(job, finish)).await;
-            let errors = Vec::from_iter(
-                issued.err().into_iter().chain(transferred.err().map(|error| format!("{error:?}"))),
-            );
+            let errors: Vec<_> =
+                issued.err().into_iter().chain(transferred.err().map(|error| format!("{error:?}"))).collect();
             assert_eq!(errors.len(), deadlocks, "{read}: {errors:?}");
             assert!(errors.iter().all(|error| error.contains("deadlock detected")), "{errors:?}");
         }

@@ -1,6 +1,6 @@
 //! A server whose clock can show the same time to consecutive scripts. Dragonfly's scripts only see whole milliseconds.
 
-use distlock::LockManager;
+use distlock::{LockError, LockManager};
 use test_support::{RedisServer, RewritingProxy, eventually};
 
 use super::{KEY, TIMEOUT, await_waiters, connect, granted, read, reader, reader_count, wait_for, write};
@@ -32,7 +32,10 @@ async fn assert_readers_renew(locks: &LockManager) {
 async fn a_reader_can_renew_before_the_clock_has_moved() {
     let server = RedisServer::start();
     let proxy = with_stopped_clock(&server).await;
-    assert_readers_renew(&connect(proxy.url()).await).await;
+    let locks = connect(proxy.url()).await;
+    let before = server.calls(&["time"]).await;
+    assert_readers_renew(&locks).await;
+    assert_eq!(server.calls(&["time"]).await, before, "a script has read the real clock");
 }
 
 /// With `replicas`, each acquire is confirmed by an immediate renewal.
@@ -53,9 +56,11 @@ async fn a_reader_that_was_force_unlocked_cannot_renew() {
     let locks = connect(proxy.url()).await;
     let (first, second) = (read(&locks).await, read(&locks).await);
     assert!(locks.break_lock(&locks.inspect(KEY).await.unwrap().unwrap()).await.unwrap());
-    assert!(first.renew().await.is_err(), "while the key is free");
+    let renewed = first.renew().await;
+    assert!(matches!(renewed, Err(LockError::Lost { .. })), "while the key is free: {renewed:?}");
     let _later = read(&locks).await;
-    assert!(second.renew().await.is_err(), "while other readers hold the key");
+    let renewed = second.renew().await;
+    assert!(matches!(renewed, Err(LockError::Lost { .. })), "while other readers hold the key: {renewed:?}");
     assert_eq!(reader_count(&locks).await, 1);
 }
 

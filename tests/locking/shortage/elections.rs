@@ -42,7 +42,7 @@ async fn a_campaign_outlasts_the_shortage(url: &str) {
     let ended = candidates.await;
     assert!(matches!(ended, (Ok(true), Ok(()))), "{ended:?}");
     let warnings = recorder.events("cannot campaign for leadership because of a store error; retrying");
-    let warned = Vec::from_iter(warnings.iter().map(|warning| warning.field("key")));
+    let warned: Vec<_> = warnings.iter().map(|warning| warning.field("key")).collect();
     assert_eq!(warned, ["run", "campaign"]);
     assert!(warnings.iter().all(|warning| warning.field("error").contains(NO_DESCRIPTOR)), "{warnings:?}");
 }

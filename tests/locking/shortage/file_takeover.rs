@@ -19,7 +19,7 @@ async fn exit_as_holder(locks: LockManager) {
 
 async fn assert_takeover_and_reservation(directory: &TempDir) {
     let names = fs::read_dir(directory.locks()).unwrap().map(|file| file.unwrap().file_name());
-    let names = Vec::from_iter(names);
+    let names: Vec<_> = names.collect();
     assert!(names.iter().any(|name| name.to_string_lossy().starts_with("fence-")), "{names:?}");
     let next = builder(&directory.lock_url()).connect().await.unwrap();
     next.lock("k").run(async {}).await.unwrap();

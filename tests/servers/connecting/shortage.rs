@@ -19,6 +19,7 @@ async fn connecting_with_tls_fails_with_transient_errors_until_there_are_enough_
             drop(shortage);
             match connected {
                 Ok(locks) => return works(&locks).await,
+                failed if spare == 0 && url.contains("cacert") => assert_transient(&failed, NO_DESCRIPTOR),
                 // The resolver of the C library may hide the cause.
                 failed => assert_transient(&failed, ""),
             }

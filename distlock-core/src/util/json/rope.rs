@@ -90,7 +90,7 @@ impl Rope {
 
     /// Sorts the pieces from `first` on, each of which is a whole part.
     fn sort_by_moving(&mut self, first: usize) {
-        let mut parts = Vec::from_iter((first..self.pieces.len()).map(|piece| self.bytes_of(piece)));
+        let mut parts: Vec<_> = (first..self.pieces.len()).map(|piece| self.bytes_of(piece)).collect();
         parts.sort_unstable();
         let (sorted, start) = (parts.concat(), self.pieces[first].bytes.start);
         self.bytes[start..].copy_from_slice(&sorted);
@@ -100,7 +100,7 @@ impl Rope {
 
     /// Sorts the parts between the cuts.
     fn sort_by_linking(&mut self, cuts: &[Cut]) {
-        let mut parts = Vec::from_iter(cuts.windows(2).map(|cuts| cuts[0].0..cuts[1].0));
+        let mut parts: Vec<_> = cuts.windows(2).map(|cuts| cuts[0].0..cuts[1].0).collect();
         parts.sort_unstable_by(|one, other| match (one.len(), other.len()) {
             (1, 1) => self.bytes_of(one.start).cmp(self.bytes_of(other.start)),
             _ => compare(self.chunks_of(one.clone()), self.chunks_of(other.clone())),

@@ -10,7 +10,7 @@ local clock = time[1] .. string.sub('00000' .. time[2], -6)
 -- cannot be written.
 --
 -- The proposed `token` comes from a clock, so tokens keep increasing even if the counter is lost. If the counter is not lower
--- than the proposal, because the clock has stepped back, the token is the counter plus one.
+-- than the proposal, because the clock has not moved or has stepped back, the token is the counter plus one.
 local function next_fence(counter, ttl, token)
   local stored = redis.pcall('SET', KEYS[counter], token, 'PX', ttl, 'GET')
   if type(stored) == 'table' then
