@@ -3,7 +3,10 @@
 use distlock::{LockError, LockManager};
 use test_support::{RedisServer, RewritingProxy, eventually};
 
-use super::{KEY, TIMEOUT, await_waiters, connect, granted, read, reader, reader_count, wait_for, write};
+use super::{
+    KEY, TIMEOUT, assert_readers_and_writers_take_turns, await_waiters, connect, granted, read, reader,
+    reader_count, wait_for, write,
+};
 
 /// Replaces `TIME` in each script with a constant, so that any two calls get the same time.
 async fn with_stopped_clock(server: &RedisServer) -> RewritingProxy {
@@ -82,4 +85,24 @@ async fn readers_that_have_waited_get_new_holder_ids() {
     }
     // Within one step of the clock, only a few random digits differ, so two IDs can be equal by chance.
     assert!(ids.iter().any(|id| *id != ids[0]), "{ids:?}");
+}
+
+/// On a coarse clock, `ZADD XX INCR` tests whether an owner is a reader. Garnet replies 0 instead of nil if it is not.
+#[tokio::test]
+async fn a_score_of_zero_for_a_missing_member_admits_no_reader() {
+    const AS_ON_GARNET: &[u8] = b"local real = redis
+        local redis = setmetatable({}, {__index = real})
+        function redis.call(...)
+          return real.call(...) or ({...})[4] == 'INCR' and '0'
+        end
+    ";
+    let server = RedisServer::start();
+    let proxy = RewritingProxy::to(server.port(), |mut words| {
+        if words[0] == b"EVAL" {
+            words[1] = [AS_ON_GARNET, &words[1]].concat();
+        }
+        words
+    })
+    .await;
+    assert_readers_and_writers_take_turns(&connect(proxy.url()).await, &connect(proxy.url()).await).await;
 }

@@ -87,7 +87,8 @@ local function extend(reader, ttl)
     return false
   end
   -- On a coarse clock, a reader's score can stay the same. `XX INCR 0` does what ZSCORE does, and needs no further ACL rule.
-  local is_member = has_changed or redis.call('ZADD', KEYS[READERS], 'XX', 'INCR', '0', reader)
+  -- For a missing member, Garnet replies 0 instead of nil.
+  local is_member = has_changed or tonumber(redis.call('ZADD', KEYS[READERS], 'XX', 'INCR', '0', reader) or 0) > 0
   return is_member and follow_longest_lease()
 end
 
