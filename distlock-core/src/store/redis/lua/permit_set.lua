@@ -70,7 +70,8 @@ end
 local function hand_over(number, requester, requester_waited)
   local position = '0'
   while true do
-    local entry, arrival = unpack(redis.call('ZRANGE', KEYS[QUEUE], position, position, 'WITHSCORES'))
+    -- Once the queue is empty, the source of a migrating slot rejects this.
+    local entry, arrival = unpack(redis.pcall('ZRANGE', KEYS[QUEUE], position, position, 'WITHSCORES'))
     if not entry or (requester and requester_waited > now - arrival) then
       return false
     end

@@ -7,15 +7,14 @@
 -- Returns 1, or 2 if the lock is kept and was marked as having waiters.
 local placeholder, keep_ms = ARGV[2], ARGV[3]
 
-if is_owner then
-  -- Deleting first also lets SET succeed when the server is out of memory.
+if is_owner and placeholder then
+  -- After a first write, SET succeeds when the server is out of memory. That write must not be DEL, because the source of a
+  -- migrating slot rejects commands for a key that it no longer has. The ACL may deny PEXPIRE where renewals use SET IFEQ.
+  redis.pcall('PEXPIRE', KEYS[LOCK], keep_ms)
+  redis.call('SET', KEYS[LOCK], placeholder, 'PX', keep_ms)
+  return value == owner and 1 or 2
+elseif is_owner then
   redis.call('DEL', KEYS[LOCK])
-  if placeholder then
-    redis.call('SET', KEYS[LOCK], placeholder, 'PX', keep_ms)
-    if value ~= owner then
-      return 2
-    end
-  end
   return 1
 elseif value == placeholder then
   -- This release was sent twice.
