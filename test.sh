@@ -67,6 +67,7 @@ start_report_here() {
     has_redis 7 0 || set -- "$@" "Redis 7"
     # Valkey went from 8.1 to 9.0.
     has_redis 8 4 || set -- "$@" "Redis 8.4 or Valkey 9"
+    has_valkey_that_tears_messages || set -- "$@" "Valkey 9 before 9.0.6 or 9.1.2"
     has_postgres 17 || set -- "$@" "PostgreSQL 17"
     start_report "$@"
 }

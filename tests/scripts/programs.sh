@@ -101,8 +101,13 @@ has_redis() {
         ((BASH_REMATCH[1] * 100 + BASH_REMATCH[2] >= $1 * 100 + $2))
 }
 
+# Source: valkey-io/valkey#4231.
+has_valkey_that_tears_messages() {
+    [[ $("${DISTLOCK_TEST_SERVER:-redis-server}" --version) =~ ^Valkey.*\ v=9\.(0\.[0-5]|1\.[01])\  ]]
+}
+
 # has_postgres MAJOR
-# The same for PostgreSQL. The tests prefer Debian's newest version to the one in PATH.
+# Like `has_redis`, for PostgreSQL. The tests prefer Debian's newest version to the one in PATH.
 has_postgres() {
     local programs=${DISTLOCK_TEST_POSTGRES-} postgres
     postgres=$(compgen -G "${programs:-/usr/lib/postgresql/[1-9][0-9]/bin}/postgres" | sort | tail -n 1) || postgres=postgres

@@ -122,8 +122,9 @@ impl LockManagerBuilder {
     /// Sets a redis-rs 1.x provider of rotating credentials, such as `EntraIdCredentialsProvider`.
     ///
     /// Every connection subscribes to the provider, whose stream must yield the current credentials
-    /// immediately. The connection authenticates with those, and authenticates again whenever the provider
-    /// yields new credentials. Rotation does not affect held locks or waiters.
+    /// immediately. The connection authenticates with those, and switches to later credentials once the server has
+    /// accepted them on a separate connection. Until then, open and new connections keep the old login. Rotation does not
+    /// affect held locks or waiters, and every error of the provider is transient.
     ///
     /// This applies to URLs and clients. Sentinels have separate credentials, which you set in the URL.
     ///

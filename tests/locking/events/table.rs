@@ -2,7 +2,7 @@
 
 const PAGE: &str = include_str!("../../../docs/monitoring.md");
 /// The files with the tests that produce events.
-const TESTS: [&str; 13] = [
+const TESTS: [&str; 14] = [
     include_str!("dropped.rs"),
     include_str!("file.rs"),
     include_str!("idempotency.rs"),
@@ -13,6 +13,7 @@ const TESTS: [&str; 13] = [
     include_str!("outages.rs"),
     include_str!("postgres.rs"),
     include_str!("servers.rs"),
+    include_str!("../../servers/connecting/rotation.rs"),
     include_str!("../../servers/postgres/outages.rs"),
     include_str!("../../servers/postgres_connecting/environment.rs"),
     include_str!("../../servers/postgres_connecting/fallback.rs"),

@@ -21,7 +21,10 @@ async fn the_documented_acl_rules_are_enough() {
     let server = RedisServer::start();
     server.command::<()>(&rules.split_whitespace().collect::<Vec<_>>()).await;
     assert_turns_at(format!("redis://locks:secret@127.0.0.1:{}/", server.port())).await;
-    assert!(server.calls(&["publish"]).await >= 2, "both waiters were notified");
+    assert!(
+        server.calls(&["publish"]).await >= 2 + server.calls(&["subscribe"]).await,
+        "both waiters were notified"
+    );
 }
 
 #[tokio::test]

@@ -242,7 +242,8 @@ async fn waiters_poll_beside_a_wait_queue_of_another_version() {
         assert!(!server.has("lock:k").await);
         assert!(server.command::<i64>(&["PTTL", NOTE]).await > 500_000);
     }
-    assert_eq!(server.calls(&["publish"]).await, told);
+    // Only the check of each subscription has published.
+    assert_eq!(server.calls(&["publish"]).await, told + server.calls(&["subscribe"]).await);
 }
 
 #[tokio::test]

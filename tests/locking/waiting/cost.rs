@@ -128,9 +128,9 @@ async fn a_thousand_waiters_that_give_up_one_by_one_ask_as_often_as_one() {
     }
     let busy = crowd.join_all().await;
     assert!(busy.iter().all(|result| matches!(result, Err(LockError::Busy { .. }))));
-    // The last one leaves the queue with one command more.
+    // The first one checks its subscription and polls meanwhile, and the last one leaves the queue.
     let (attempts, own) = (server.scripts().await - before, own_questions(since));
-    assert!((1..=own + 2).contains(&attempts), "{attempts} questions in {:?}", since.elapsed());
+    assert!((1..=own + 3).contains(&attempts), "{attempts} questions in {:?}", since.elapsed());
     queue_has(&server, 0).await;
     held.release().await.unwrap();
     assert!(server.keys().await.is_empty());

@@ -75,9 +75,9 @@ async fn ten_thousand_waiters_for_a_full_semaphore_poll_as_often_as_one() {
     eventually(TIMEOUT, async || queue_length(&server).await == 1).await;
     held.remove(0).release().await.unwrap();
     sleep(SECOND * 2).await;
-    // The grant of the free permit, the release, a request after each of the two, and one subscription check.
+    // The grant of the free permit, the release, a request after each of the two, and one subscription check with its poll.
     let sent = server.scripts().await - before;
-    assert!((2..=5 + own_questions(since)).contains(&sent), "{sent} scripts");
+    assert!((2..=6 + own_questions(since)).contains(&sent), "{sent} scripts");
 }
 
 #[tokio::test]

@@ -24,7 +24,7 @@ const DELAY: Duration = Duration::from_millis(30);
 struct RoundTrips {
     port: u16,
     count: Arc<AtomicU32>,
-    /// The count when the first script was sent, with which a waiter joins the wait queue.
+    /// The count when the first script was sent that names a wait queue and a channel, and so joins that queue.
     until_script: Arc<AtomicU32>,
 }
 
@@ -72,7 +72,8 @@ async fn pass(client: TcpStream, server: TcpStream, [count, until_script]: [Arc<
         while let Ok(length @ 1..) = from_client.read(&mut bytes).await {
             let begins = u32::from(is_answered.swap(false, Ordering::SeqCst));
             let begun = count.fetch_add(begins, Ordering::SeqCst) + begins;
-            if bytes[..length].windows(4).any(|word| word == b"EVAL") {
+            let requests = String::from_utf8_lossy(&bytes[..length]);
+            if requests.contains("\u{1f}w") && requests.contains(" 0 1 lock:") {
                 let _ = until_script.compare_exchange(0, begun, Ordering::SeqCst, Ordering::SeqCst);
             }
             if to_server.write_all(&bytes[..length]).await.is_err() {
@@ -158,7 +159,7 @@ async fn the_first_fenced_grant_of_a_process_takes_one_round_trip() {
 }
 
 #[tokio::test]
-async fn the_first_wait_of_a_process_takes_two_round_trips() {
+async fn the_first_wait_of_a_process_takes_three_round_trips() {
     let server = RedisServer::start();
     let trips = RoundTrips::to(&server).await;
     let (locks, rival) = (manager(trips.url()).await, manager(server.url()).await);
@@ -166,10 +167,22 @@ async fn the_first_wait_of_a_process_takes_two_round_trips() {
     let held = rival.lock("k").acquire().await.unwrap();
     trips.reset().await;
     let waiter = wait_in_queue(&server, &locks, 1).await;
-    // SET NX, then SUBSCRIBE and the script.
-    assert_eq!(trips.until_script.load(Ordering::SeqCst), 2);
+    // SET NX, then SUBSCRIBE with its check, and then the queue's script.
+    assert_eq!(trips.until_script.load(Ordering::SeqCst), 3);
     held.release().await.unwrap();
     waiter.await.unwrap().release().await.unwrap();
+}
+
+#[tokio::test]
+async fn the_check_of_a_subscription_does_not_delay_a_call_for_a_free_key() {
+    let server = RedisServer::start();
+    let trips = RoundTrips::to(&server).await;
+    let locks = manager(trips.url()).await;
+    // After a long lease, the key is treated as contended.
+    locks.lock("k").run(sleep(SECOND + DELAY * 10)).await.unwrap();
+    trips.reset().await;
+    let _guard = locks.lock("k").wait(SOON).acquire().await.unwrap();
+    assert_eq!((trips.count(), server.calls(&["subscribe"]).await), (1, 1));
 }
 
 /// A socket may hold small requests back until the ones before them were acknowledged.

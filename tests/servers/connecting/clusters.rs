@@ -42,7 +42,11 @@ async fn all_works(cluster: &RedisCluster, tls: impl Fn() -> Tls) {
     }
     let told = server.calls(&["publish"]).await;
     key_is_handed_over(server, &one, &other).await;
-    assert_eq!(server.calls(&["publish"]).await, told + 1);
+    assert_eq!(
+        server.calls(&["publish"]).await,
+        told + 2,
+        "the check of the subscription, and the hand-over"
+    );
     for primary in 0..3 {
         let name = cluster.name_at("k", primary).await;
         let held = one.lock(&name).fenced().acquire().await.unwrap();

@@ -2,8 +2,9 @@
 
 use std::pin::Pin;
 
-use futures_util::{Stream, stream};
-use redis::{BasicAuth, RedisResult, StreamingCredentialsProvider};
+use distlock::LockError;
+use futures_util::{Stream, StreamExt, stream};
+use redis::{BasicAuth, ErrorKind, RedisResult, StreamingCredentialsProvider};
 use test_support::{RedisServer, eventually, in_time};
 use tokio::sync::watch;
 
@@ -12,7 +13,7 @@ use crate::long_timeouts;
 
 /// Gives the current user, whose password is the same word, and each later one.
 #[derive(Clone)]
-struct Rotating(watch::Receiver<&'static str>);
+pub(super) struct Rotating(pub(super) watch::Receiver<&'static str>);
 
 impl StreamingCredentialsProvider for Rotating {
     fn subscribe(&self) -> Pin<Box<dyn Stream<Item = RedisResult<BasicAuth>> + Send + 'static>> {
@@ -26,7 +27,7 @@ impl StreamingCredentialsProvider for Rotating {
     }
 }
 
-async fn add_user(server: &RedisServer, user: &str) {
+pub(super) async fn add_user(server: &RedisServer, user: &str) {
     let password = format!(">{user}");
     server.command::<()>(&["ACL", "SETUSER", user, "on", &password, "~*", "&*", "+@all"]).await;
 }
@@ -89,4 +90,51 @@ async fn a_server_behind_sentinels_has_users_that_change() {
     sentinel.command::<()>(&["SENTINEL", "MONITOR", "orders", "127.0.0.1", &port, "1"]).await;
     let url = format!("redis-sentinel://127.0.0.1:{}/orders", sentinel.port());
     locks_and_waiters_outlast_their_user(&url, &server, &[&server]).await;
+}
+
+/// Fails with this kind of error while the current user is empty.
+struct Failing(Rotating, ErrorKind);
+
+impl StreamingCredentialsProvider for Failing {
+    fn subscribe(&self) -> Pin<Box<dyn Stream<Item = RedisResult<BasicAuth>> + Send + 'static>> {
+        let kind = self.1;
+        Box::pin(self.0.subscribe().map(move |login| match login {
+            Ok(login) if login.username().is_empty() => Err((kind, "the vault is sealed").into()),
+            login => login,
+        }))
+    }
+}
+
+#[tokio::test]
+async fn work_that_ends_during_any_error_of_the_provider_is_recorded() {
+    use ErrorKind::{AuthenticationFailed, Client, Extension, InvalidClientConfig, Io, Parse};
+    let server = RedisServer::start();
+    add_user(&server, "first").await;
+    for kind in [Client, Parse, InvalidClientConfig, Extension, AuthenticationFailed, Io] {
+        let users = watch::Sender::new("first");
+        let provider = Failing(Rotating(users.subscribe()), kind);
+        let locks = long_timeouts::builder().url(server.url()).credentials(provider).connect().await.unwrap();
+        let job = || locks.lock(format!("{kind:?}")).once(SOON * 10);
+        let (has_ended, end) = tokio::sync::oneshot::channel();
+        let work = job().run_once(async {
+            users.send_replace("");
+            server.close_connections().await;
+            has_ended.send(())
+        });
+        let recovery = async {
+            end.await.unwrap();
+            let failed = locks.inspect("other").await;
+            users.send_replace("first");
+            failed
+        };
+        let (worked, failed) = tokio::join!(work, recovery);
+        worked.unwrap().unwrap();
+        let repeated = job().acquire().await;
+        assert!(matches!(repeated, Err(LockError::AlreadyDone { .. })), "{kind:?}: {repeated:?}");
+        let Err(LockError::Store { source, .. }) = failed else { panic!("{kind:?}: {failed:?}") };
+        assert!(
+            source.is_transient() && source.to_string().contains("credentials provider failed"),
+            "{source:?}"
+        );
+    }
 }

@@ -3,6 +3,7 @@
 //! the manager works again afterwards.
 
 use std::{
+    collections::BTreeSet,
     process::id,
     sync::atomic::{AtomicU32, Ordering},
     time::{Duration, Instant},
@@ -21,6 +22,7 @@ mod busy_script;
 mod certificates;
 mod clusters;
 mod connection_strings;
+mod contention;
 mod credentials;
 mod custom_stores;
 mod demotion;
@@ -34,7 +36,9 @@ mod own_clients;
 mod proxies;
 mod proxy_outages;
 mod refusals;
+mod reply_proxy;
 mod resp3_fallback;
+mod rotation;
 mod sentinels;
 mod set_up;
 #[cfg(target_os = "linux")]
@@ -46,6 +50,7 @@ mod stray_replies;
 mod stray_text;
 mod subscriptions;
 mod tls;
+mod torn_messages;
 mod url_parameters;
 mod urls;
 mod warnings;
@@ -122,6 +127,14 @@ async fn clients(server: &RedisServer, flags: &[char]) -> usize {
         of_client.is_some_and(|of_client| flags.iter().all(|flag| of_client.contains(*flag)))
     };
     clients.lines().filter(has).count()
+}
+
+/// Returns the IDs of the user's connections. With `only_shared`, it leaves out the unnamed ones, which are pooled or brief.
+async fn connections(server: &RedisServer, user: &str, only_shared: bool) -> BTreeSet<String> {
+    let clients: String = server.command(&["CLIENT", "LIST"]).await;
+    let of_user = clients.lines().filter(|client| client.contains(&format!(" user={user} ")));
+    let selected = of_user.filter(|client| !(only_shared && client.contains(" name= ")));
+    selected.map(|client| client.split(' ').next().unwrap().to_owned()).collect()
 }
 
 /// A directory for a test's files, which is removed at the end.

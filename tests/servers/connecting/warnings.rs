@@ -16,6 +16,11 @@ use tracing::{
 pub(crate) struct Warnings(Arc<Mutex<Vec<String>>>);
 
 impl Warnings {
+    /// Returns how many warnings since the last `take` contain `text`.
+    pub(crate) fn count(&self, text: &str) -> usize {
+        self.0.lock().unwrap().iter().filter(|warning| warning.contains(text)).count()
+    }
+
     /// Takes what was logged since the last call.
     pub(crate) fn take(&self) -> Vec<String> {
         std::mem::take(&mut *self.0.lock().unwrap())

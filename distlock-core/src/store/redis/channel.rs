@@ -2,26 +2,25 @@
 
 use std::{
     collections::HashMap,
-    future::{pending, poll_fn},
+    future::pending,
+    io,
     pin::pin,
     sync::{Arc, atomic::Ordering},
-    task::Poll,
+    time::Duration,
 };
 
-use redis::{PushInfo, PushKind, RedisResult, ToRedisArgs, Value, aio::ConnectionLike, cmd};
-use tokio::{
-    sync::{Notify, OnceCell},
-    task::unconstrained,
-};
+use redis::{PushInfo, PushKind, RedisResult, Value, aio::ConnectionLike, cmd};
+use tokio::sync::{Notify, OnceCell};
 
 use super::{
     keys::{self, RedisKey},
-    subscriptions::Subscriptions,
+    subscriptions::{CheckError, Subscriptions},
     trust::Trust,
     waiters::Waiters,
 };
 use crate::{
-    types::{error::StoreError, key::Key},
+    runtime::Attempts,
+    types::key::Key,
     util::{
         sync::{AtomicBool, Mutex},
         sys,
@@ -36,10 +35,10 @@ pub(crate) struct Channel {
     /// The pub/sub channel. Each connection has a unique name, so a message for a replaced connection cannot
     /// arrive on its successor.
     pub(super) name: Arc<str>,
-    /// SUBSCRIBE was sent. Set by the first waiter, cleared if the subscription fails.
-    is_subscribed: AtomicBool,
-    /// Held while SUBSCRIBE is being queued on the connection.
-    subscribing: Mutex<()>,
+    /// Set once a check has passed, and never cleared.
+    is_ready: AtomicBool,
+    /// A failed check counts as a result, so that those who have shared it do not repeat it on a broken connection.
+    checks: Attempts<Result<(), CheckError>>,
     /// SUBSCRIBE was sent, and the push that confirms it has not arrived.
     awaits_confirmation: AtomicBool,
     /// Whether `CLIENT TRACKING` succeeded. The command is sent once, on first use.
@@ -61,8 +60,8 @@ impl Channel {
         let name = keys::channel(namespace, sys::random_uuid()).into();
         Arc::new(Self {
             name,
-            is_subscribed: AtomicBool::new(false),
-            subscribing: Mutex::default(),
+            is_ready: AtomicBool::new(false),
+            checks: Attempts::default(),
             awaits_confirmation: AtomicBool::new(false),
             supports_tracking: OnceCell::new(),
             trust: Trust::default(),
@@ -70,46 +69,46 @@ impl Channel {
         })
     }
 
-    pub(super) fn is_subscribed(&self) -> bool {
-        self.is_subscribed.load(Ordering::Acquire)
+    /// Returns whether a queue entry may name this channel: the connection is subscribed, and can safely notify itself.
+    pub(super) fn is_ready(&self) -> bool {
+        self.is_ready.load(Ordering::Acquire)
     }
 
-    /// Subscribes the connection to its channel, unless it is already subscribed. The server processes the
-    /// subscription before any later command.
+    /// Tries to make the channel [ready](Self::is_ready), in one round trip on its `connection`. Concurrent callers share
+    /// one check, which none of them can cancel or stall.
     ///
-    /// `key` can be any key on this server. It is only used to route the probe script.
-    pub(super) async fn subscribe(
+    /// `key` can be any key on this server. It is only used to route the script.
+    pub(super) async fn check<C>(
+        self: &Arc<Self>,
+        connection: Arc<C>,
+        key: Vec<u8>,
+        response_timeout: Duration,
+    ) -> Result<(), CheckError>
+    where
+        C: Send + Sync + 'static,
+        for<'a> &'a C: ConnectionLike,
+    {
+        let channel = Arc::clone(self);
+        let check = move || async move { Ok(channel.subscribe(&mut &*connection, &key).await) };
+        let checked = self.checks.share(response_timeout, check).await.and_then(Result::ok);
+        checked
+            .unwrap_or_else(|| Err(CheckError::Connection(io::Error::from(io::ErrorKind::TimedOut).into())))
+    }
+
+    async fn subscribe(
         &self,
         connection: &mut (impl ConnectionLike + Send),
-        key: impl ToRedisArgs,
-    ) -> Result<(), StoreError> {
-        if self.is_subscribed() {
+        key: &[u8],
+    ) -> Result<(), CheckError> {
+        // Once entries name the channel, a second check could not tell their messages from its own.
+        if self.is_ready() {
             return Ok(());
         }
-        // Boxed, because only the first waiters of a connection get here. Unconstrained, because the first poll
-        // would queue nothing if the task has used up tokio's cooperative budget.
-        let mut command =
-            Box::pin(unconstrained(self.subscriptions.subscribe(connection, &self.trust, &self.name, key)));
-        let first_poll = poll_fn(|cx| {
-            // The first poll queues the command on the connection. A waiter on another thread must not send its
-            // request before that, because a release drops the entry of a waiter that has no subscription.
-            let _subscribing = self.subscribing.lock();
-            Poll::Ready((!self.is_subscribed()).then(|| {
-                self.awaits_confirmation.store(true, Ordering::Release);
-                let polled = command.as_mut().poll(cx);
-                self.is_subscribed.store(true, Ordering::Release);
-                polled
-            }))
-        });
-        let subscribed = match first_poll.await {
-            None => return Ok(()),
-            Some(Poll::Ready(subscribed)) => subscribed,
-            Some(Poll::Pending) => command.await,
-        };
-        subscribed.inspect_err(|_| {
-            self.awaits_confirmation.store(false, Ordering::Release);
-            self.is_subscribed.store(false, Ordering::Relaxed);
-        })
+        self.awaits_confirmation.store(true, Ordering::Release);
+        let checked = self.subscriptions.subscribe(connection, &self.trust, &self.name, key).await;
+        self.awaits_confirmation.store(false, Ordering::Release);
+        self.is_ready.store(checked.is_ok(), Ordering::Release);
+        checked
     }
 
     /// Enables opt-in client tracking on the first call, and returns whether the server accepted it. Tracking
@@ -229,52 +228,4 @@ async fn exists(connection: &mut (impl ConnectionLike + Send), key: &Key) -> Red
     both.cmd("EXISTS").arg(RedisKey::lock(key)).ignore_errors();
     let (_, exists): (RedisResult<Value>, RedisResult<bool>) = both.query_async(connection).await?;
     exists
-}
-
-#[cfg(test)]
-mod tests {
-    use futures_util::FutureExt;
-    use redis::{Cmd, Pipeline, RedisFuture};
-    use tokio::{sync::mpsc, task::coop::consume_budget};
-
-    use super::*;
-
-    /// Queues each request on a tokio channel, as redis-rs does, and never responds.
-    struct SilentConnection(mpsc::Sender<()>);
-
-    impl SilentConnection {
-        async fn request<T>(&self) -> T {
-            self.0.send(()).await.unwrap();
-            pending().await
-        }
-    }
-
-    impl ConnectionLike for SilentConnection {
-        fn req_packed_command<'a>(&'a mut self, _: &'a Cmd) -> RedisFuture<'a, Value> {
-            Box::pin(self.request())
-        }
-
-        fn req_packed_commands<'a>(
-            &'a mut self,
-            _: &'a Pipeline,
-            _: usize,
-            _: usize,
-        ) -> RedisFuture<'a, Vec<Value>> {
-            Box::pin(self.request())
-        }
-
-        fn get_db(&self) -> i64 {
-            0
-        }
-    }
-
-    #[tokio::test]
-    async fn a_task_without_cooperative_budget_queues_its_subscription_at_the_first_poll() {
-        let (sender, mut queued) = mpsc::channel(1);
-        let channel = Channel::new("lock", Arc::default());
-        while consume_budget().now_or_never().is_some() {}
-        assert!(channel.subscribe(&mut SilentConnection(sender), "k").now_or_never().is_none());
-        assert!(channel.is_subscribed());
-        assert_eq!(queued.try_recv(), Ok(()));
-    }
 }

@@ -13,7 +13,7 @@ use super::{
     errors::Rejection,
     key_op::Inner,
     script::SET_COMMANDS,
-    subscriptions::MAX_HANG_UPS,
+    subscriptions::{CheckError, MAX_HANG_UPS},
 };
 use crate::{
     store::{Check, CheckState, CheckSubject, Right, ServerDiagnosis, retry::wait_for_lookups},
@@ -91,21 +91,26 @@ impl Preflight {
         Ok(results)
     }
 
-    /// Subscribes as a waiter would. Returns `None` if the result is unknown.
-    async fn probe_subscription(&self, store: &Arc<Inner>) -> Option<Result<(), StoreError>> {
+    /// Checks the connection's channel as a waiter would. Returns `None` if there is no channel.
+    async fn probe_subscription(&self, store: &Arc<Inner>) -> Option<Result<(), CheckError>> {
+        let response_timeout = self.server.settings.common.response_timeout;
+        let mut checked = None;
         for _ in 0..MAX_HANG_UPS {
-            let connection = store.connection().await.ok()?;
-            let channel = connection.channel.as_ref()?;
-            let mut subscribed = channel.subscriptions.require_working();
-            if subscribed.is_ok() {
-                subscribed = channel.subscribe(&mut &*connection, self.server.probe_key()).await;
+            let Ok(connection) = store.connection().await else { break };
+            let (channel, key) = (connection.channel.as_ref()?, self.server.probe_key().into_bytes());
+            checked = Some(channel.check(Arc::clone(&connection), key, response_timeout).await);
+            let is_broken = matches!(checked, Some(Err(CheckError::Connection(_))));
+            if is_broken {
+                (connection.discard)();
             }
-            match subscribed {
-                Err(error) if error.is_transient() => (connection.discard)(),
-                subscribed => return Some(subscribed),
+            if let Err(paused) = channel.subscriptions.require_working() {
+                return Some(Err(CheckError::Unusable(paused)));
+            }
+            if !is_broken {
+                break;
             }
         }
-        None
+        checked
     }
 }
 

@@ -280,7 +280,7 @@ impl KeyOp {
 
     /// Classifies an error. If the connection is unusable, for example because it timed out or the server was
     /// demoted to a replica, discards it so that the next operation reconnects.
-    fn failed(&self, error: RedisError, script: Option<Script>) -> StoreError {
+    pub(super) fn failed(&self, error: RedisError, script: Option<Script>) -> StoreError {
         let error = classify_for_key(error, self.lock(), script.map(Script::code));
         self.store.outage.command_failed(self.started, self.store.preflight.address(), &error);
         if breaks_connection(&error) {

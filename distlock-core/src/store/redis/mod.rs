@@ -15,7 +15,7 @@
 //! - [`check`] verifies that the server is suitable for locks. [`grant_delay`] computes when a restarted
 //!   server or a new primary may grant leases again.
 //! - [`waiters`] tracks this process's queued owners. [`channel`] dispatches the server's push messages to
-//!   them, and [`subscriptions`] detects proxies that break pub/sub.
+//!   them, and [`subscriptions`] detects proxies and servers that break pub/sub.
 //! - [`settings`] has the store's settings, and `credentials` supports rotating user names and passwords.
 //! - [`script`] has the Lua scripts, [`keys`] the Redis key names, and `tls` the TLS configuration.
 //!   [`queue_entry`] reads wait queue entries. [`errors`] classifies errors and parses cluster redirects.

@@ -16,7 +16,10 @@
 //! Waiters also poll for 5 s after the script has seen another library's lock. A call that has waited for less than
 //! 10 ms then does not take the free key, which gives the earlier waiters a chance.
 
-use std::{sync::atomic::Ordering::Relaxed, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use futures_util::future::join;
 use redis::{ToRedisArgs, Value};
@@ -25,23 +28,33 @@ use tokio::time::Instant;
 use super::{
     channel::Channel,
     commands::{AcquireArgs, with_token},
-    errors::{Denial, nonsense},
+    errors::{Denial, Redirect, classify, nonsense},
     key_op::{Inner, KeyOp, Result, SEEN_TTL},
     keys::RedisKey,
     permits::set::is_set_command_denied,
     queue_entry::READER_PERMITS,
     script::{Script, millis},
+    subscriptions::CheckError,
     waiters::Waiters,
 };
 use crate::{
     store::{Acquired, Enqueue},
     telemetry::events,
-    types::{clock::Moment, error::StoreErrorKind, key::Key, token::OwnerToken},
+    types::{
+        clock::Moment,
+        error::{StoreError, StoreErrorKind},
+        key::Key,
+        token::OwnerToken,
+    },
     util::sync::pinned,
 };
 
 /// The channel name in the entry of an owner that must not join the queue.
 const NO_CHANNEL: &str = "-";
+
+/// The channel name in the entry of a waiter whose channel is still being checked. That waiter does not join the queue
+/// either, but it leaves a free key to earlier waiters.
+const UNCHECKED_CHANNEL: &str = "?";
 
 /// How long a new waiter leaves a free key to the waiters that are polling for it. The new waiter gets `Busy`
 /// with this as the remaining lease time.
@@ -76,7 +89,7 @@ impl Inner {
     /// could not be notified of a hand-over.
     pub(super) fn register(&self, key: &Key, owner: &OwnerToken) -> bool {
         let Some(channel) = self.connections.current_channel() else { return false };
-        if !channel.is_subscribed() || !self.has_queue(key) || !self.may_nominate(key) {
+        if !channel.is_ready() || !self.has_queue(key) || !self.may_nominate(key) {
             return false;
         }
         self.listeners.waiters.before_request(owner, Duration::ZERO, None, &channel.name);
@@ -253,33 +266,76 @@ impl KeyOp {
         }
         if self.has_queue() {
             if let Some(channel) = &self.connection.channel {
-                if let Some(reply) = self.unless_queue_denied(self.enqueue(args, since, channel).await) {
+                if !channel.is_ready()
+                    && let Some(granted) = pinned(|| self.poll_during_check(args, since, channel)).await?
+                {
+                    return Ok(granted);
+                }
+                if channel.is_ready()
+                    && let Some(reply) = self.unless_queue_denied(self.enqueue(args, since, channel).await)
+                {
                     return reply;
                 }
             } else {
                 store.on_waiter_without_channel();
             }
         }
-        // Fall back to polling. If the owner was queued before, it may already hold the lock through a
-        // hand-over of unknown age, so a grant must be confirmed.
-        let Some(entries) = self.waiters().fall_back_to_polling(&args.owner) else {
-            return Box::pin(self.poll(args, Vec::new(), since)).await;
-        };
-        let reply = Box::pin(self.poll(args, entries, since)).await?;
-        Box::pin(self.clone().confirm(args, reply)).await
-    }
-
-    /// Acquires for a waiter that cannot be notified. Readers and writers still keep their order.
-    async fn poll(&self, args: AcquireArgs, old_entries: Vec<String>, since: Instant) -> Result<Acquired> {
-        let entry = || self.entry(args, since.elapsed(), NO_CHANNEL);
-        if self.key.is_shared() {
-            return Ok(self.request_as_waiter(&args.owner, &entry(), old_entries, since).await?.1);
-        }
-        let reply = self.take_any(args, old_entries).await?;
+        let reply = Box::pin(self.poll(args, since, NO_CHANNEL)).await?;
         if self.key.is_exclusive() {
-            self.announce_writer(&reply, since, entry).await;
+            let entry = || self.entry(args, since.elapsed(), NO_CHANNEL);
+            Box::pin(self.announce_writer(&reply, since, entry)).await;
         }
         Ok(reply)
+    }
+
+    /// Checks the channel, and polls in the same round trip, so that the check does not delay a call for a free key.
+    /// Returns the grant, if there is one.
+    async fn poll_during_check(
+        &self,
+        args: AcquireArgs,
+        since: Instant,
+        channel: &Arc<Channel>,
+    ) -> Result<Option<Acquired>> {
+        let (reply, checked) =
+            join(self.poll(args, since, UNCHECKED_CHANNEL), self.check_channel(channel)).await;
+        let (reply, checked) = (self.unless_queue_denied(reply), self.unless_queue_denied(checked));
+        match reply.transpose()? {
+            granted @ Some(Acquired::Granted { .. }) => Ok(granted),
+            _ => checked.transpose().map(|_| None),
+        }
+    }
+
+    /// Tries to make the channel ready. `Ok` does not mean that it is.
+    async fn check_channel(&self, channel: &Arc<Channel>) -> Result<()> {
+        let response_timeout = self.store.settings.common.response_timeout;
+        let is_about_key =
+            |error: StoreError| error.denial() == Some(Denial::Key) || error.cause::<Redirect>().is_some();
+        match channel.check(Arc::clone(&self.connection), self.lock().to_vec(), response_timeout).await {
+            Ok(()) => Ok(()),
+            Err(CheckError::Unusable(error)) => Err(error),
+            // The key may be that of another waiter. If it is ours, the poll reports this error too.
+            Err(CheckError::Script(error)) if is_about_key(classify(error.clone())) => Ok(()),
+            // The check acquires nothing, so its failure leaves no owner in doubt.
+            Err(CheckError::Script(error) | CheckError::Connection(error)) => {
+                Err(self.failed(error, None).unsent())
+            }
+        }
+    }
+
+    /// Acquires for a waiter that cannot be notified. A reader still keeps its place behind earlier writers.
+    ///
+    /// `channel` is [`NO_CHANNEL`] or [`UNCHECKED_CHANNEL`].
+    async fn poll(&self, args: AcquireArgs, since: Instant, channel: &str) -> Result<Acquired> {
+        let old_entries = self.waiters().fall_back_to_polling(&args.owner);
+        let (was_queued, old_entries) = (old_entries.is_some(), old_entries.unwrap_or_default());
+        let reply = if self.key.is_shared() || channel == UNCHECKED_CHANNEL {
+            let entry = self.entry(args, since.elapsed(), channel);
+            self.request_as_waiter(&args.owner, &entry, old_entries, since).await?.1
+        } else {
+            self.take_any(args, old_entries).await?
+        };
+        // An owner that was queued may hold the lock through a hand-over of unknown age, so a grant must be confirmed.
+        if was_queued { Box::pin(self.clone().confirm(args, reply)).await } else { Ok(reply) }
     }
 
     async fn enqueue(&self, args: AcquireArgs, since: Instant, channel: &Channel) -> Result<Acquired> {
@@ -288,13 +344,7 @@ impl KeyOp {
         let entry = self.entry(args, sent.at - since, &channel.name);
         // Register the request first, because a notification can arrive as soon as it is sent.
         let old_entries = self.waiters().before_request(owner, args.ttl, Some(entry.clone()), &channel.name);
-        // Both share one round trip, and the server processes the subscription first.
-        let (subscribed, reply) = join(
-            channel.subscribe(&mut &*self.connection, self.lock()),
-            self.request_as_waiter(owner, &entry, old_entries, since),
-        )
-        .await;
-        let (status, reply) = reply?;
+        let (status, reply) = self.request_as_waiter(owner, &entry, old_entries, since).await?;
         match status {
             QueueStatus::Granted => {
                 self.waiters().on_granted_by_queue(owner);
@@ -307,8 +357,6 @@ impl KeyOp {
             }
             QueueStatus::Polling => self.start_polling(owner),
         }
-        // Without a subscription, releases would skip the owner's entry.
-        subscribed?;
         self.store.on_waiter_queued();
         Ok(reply)
     }

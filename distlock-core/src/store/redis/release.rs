@@ -175,9 +175,13 @@ impl KeyOp {
     }
 
     /// Prepares the request that a release sends on behalf of `next`. Returns `None` if the connection has no
-    /// channel, or if the waiter has left or already has a queue entry.
+    /// ready channel, or if the waiter has left or already has a queue entry.
     fn nominate(&self, next: &NextWaiter) -> Option<Nominee<'_>> {
-        let channel = self.connection.channel.as_deref()?;
+        let Some(channel) = self.connection.channel.as_deref().filter(|channel| channel.is_ready()) else {
+            // The waiter has registered on another connection, and has to send its own request.
+            self.waiters().wake_owner(&next.owner);
+            return None;
+        };
         let NextWaiter { owner, ttl, fenced, waiting_since } = *next;
         let sent = Moment::now();
         let entry = self.entry(AcquireArgs { owner, ttl, fenced }, sent.at - waiting_since, &channel.name);

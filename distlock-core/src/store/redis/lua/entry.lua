@@ -6,7 +6,8 @@
 --   ttl        In ms.
 --   fence_ttl  The fencing counter's TTL in ms, or 0 if the owner needs no fencing token.
 --   permits    How many holders the owner allows at a time, or 0 for a reader (see readers.lua).
---   channel    Where the owner is notified, or - if it does not wait.
+--   channel    Where the owner is notified, or - if it does not wait. With ?, the owner waits for its turn, but cannot be
+--              notified yet, so its entry is not stored.
 local ENTRY = '^(%S+ %S+) (%d+) (%d+) (%d+) (%d+) (.+)$'
 
 -- A waiter that has sent no request for this long is presumed stalled or dead, and is skipped.

@@ -256,7 +256,7 @@ else
   local holder = redis.call('GET', KEYS[FULL_MARKER]) and redis.call('GET', KEYS[FIRST_PERMIT])
   if not holder then
     return NEEDS_LONG_FORM
-  elseif channel == '-' then
+  elseif channel == '-' or channel == '?' then
     refusal = {POLLS, redis.call('PTTL', KEYS[FIRST_PERMIT]), holder}
   else
     redis.call('ZADD', KEYS[QUEUE], string.format('%.0f', now - waited), entry)

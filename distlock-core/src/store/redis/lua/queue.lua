@@ -279,7 +279,7 @@ end
 
 -- Step 6: enqueue the requester ---------------------------------------------------------------------------------------
 
-if not uses_queue then
+if not uses_queue or channel == '?' then
   return {POLLS, redis.call('PTTL', KEYS[lock]), holder}
 end
 
