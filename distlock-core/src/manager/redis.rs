@@ -168,7 +168,8 @@ impl LockManagerBuilder {
     /// TTL fails with [`LockError::InvalidDuration`] before anything is sent.
     ///
     /// Zero disables both the delay and the TTL limit. Use zero only if the nodes keep every lease across a
-    /// restart (`appendfsync always`).
+    /// restart. That takes `appendfsync always` and `no-appendfsync-on-rewrite no`, and on most versions a user `default`
+    /// that keeps its ACL permissions.
     ///
     /// # Limitations
     /// A server measures its uptime with its own clock. If a node boots with a wrong clock that is then

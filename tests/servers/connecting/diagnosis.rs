@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use distlock::{CheckState, CheckSubject, Diagnosis, Key, LockManager, RedisStore, Store};
-use test_support::{RedisServer, eventually, free_port};
+use test_support::{RedisServer, RewritingProxy, eventually, free_port};
 use tracing::subscriber::set_default;
 
 use super::{SOON, clients, lazy, warnings::Warnings, works};
@@ -80,7 +80,36 @@ async fn a_server_that_grants_without_its_replicas_is_warned_of() {
         info.contains("min_slaves_good_slaves:1")
     })
     .await;
-    assert_eq!(warnings(&primary).await, [""; 0]);
+    let texts = warnings(&primary).await;
+    assert_eq!(texts.len(), usize::from(RedisServer::version().1 < [6, 2, 7]), "{texts:?}");
+}
+
+#[tokio::test]
+async fn a_version_whose_scripts_ignore_min_replicas_to_write_is_warned_of_if_that_is_set() {
+    const WITH_SETTING: &str = "connected_slaves:2\r\nmin_slaves_good_slaves:2";
+    let (server, log) = (RedisServer::start(), Warnings::default());
+    let _guard = set_default(log.clone());
+    for (version, replication, is_weak) in [
+        ("6.2.0", WITH_SETTING, true),
+        ("6.2.6", WITH_SETTING, true),
+        ("6.2.6", "connected_slaves:0", false),
+        ("6.2.7", WITH_SETTING, false),
+        ("6.2.14", WITH_SETTING, false),
+        ("7.0.0", WITH_SETTING, false),
+    ] {
+        let info = format!("# Server\r\nredis_version:{version}\r\naof_enabled:1\r\n{replication}\r\n");
+        let proxy = RewritingProxy::to(server.port(), move |words| {
+            if words[0] == b"INFO" { vec!["ECHO".into(), info.clone().into()] } else { words }
+        })
+        .await;
+        let locks = long_timeouts::connect(proxy.url()).await.unwrap();
+        works(&locks).await;
+        let texts = log.take();
+        assert_eq!(texts.len(), usize::from(is_weak), "{version}: {texts:?}");
+        assert!(texts.iter().all(|text| text.contains(version) && text.contains("6.2.7")), "{texts:?}");
+        let expected = if is_weak { CheckState::Weak } else { CheckState::Ok };
+        assert_eq!(state(&locks.diagnose().await, CheckSubject::Replication), expected, "{version}");
+    }
 }
 
 #[tokio::test]

@@ -38,6 +38,7 @@ mod proxy_outages;
 mod refusals;
 mod reply_proxy;
 mod resp3_fallback;
+mod restarts;
 mod rotation;
 mod sentinels;
 mod set_up;

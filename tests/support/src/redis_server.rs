@@ -72,10 +72,7 @@ fn program() -> OsString {
 /// Whether the program is Redis 7 or later, or Valkey, and knows the settings that Redis 7 brought.
 pub(crate) fn is_redis_7() -> bool {
     static ANSWER: OnceLock<bool> = OnceLock::new();
-    *ANSWER.get_or_init(|| {
-        let told = Command::new(program()).arg("--version").output().map(|told| told.stdout);
-        !String::from_utf8_lossy(&told.unwrap_or_default()).contains("v=6.")
-    })
+    *ANSWER.get_or_init(|| RedisServer::version().1[0] >= 7)
 }
 
 impl RedisServer {
@@ -89,6 +86,8 @@ impl RedisServer {
     }
 
     /// Like [`start`](Self::start), with more command-line settings: `["--requirepass", "secret"]`.
+    ///
+    /// The first one can be the path of a configuration file, which then sets the directory and the persistence.
     ///
     /// # Panics
     ///
@@ -189,15 +188,19 @@ impl RedisServer {
         if is_sentinel {
             std::fs::write(&state, "").expect("a file for the state");
         }
+        let directory = self.directory.to_str().expect("a path in UTF-8");
+        let (base, settings) = match &self.settings[..] {
+            [file, settings @ ..] if !file.starts_with("--") => (vec![&**file], settings),
+            settings => (vec!["--save", "", "--appendonly", "no", "--dir", directory], settings),
+        };
         let mut keeper = Command::new("sh")
             .args(["-c", KEEP, "sh"])
             .arg(&self.directory)
             .arg(program())
             .args(is_sentinel.then_some(state))
-            .args(["--bind", "127.0.0.1", "--save", "", "--appendonly", "no"])
-            .args(["--port", &self.port.to_string(), "--dir"])
-            .arg(&self.directory)
-            .args(&self.settings)
+            .args(base)
+            .args(["--bind", "127.0.0.1", "--port", &self.port.to_string()])
+            .args(settings)
             // Redis exits if the shell names a locale that is not installed.
             .env("LC_ALL", "C")
             .stdin(Stdio::piped())
@@ -330,6 +333,23 @@ impl RedisServer {
         let mut connection = connect(&self.url(), TIMEOUT).await.expect("a connection");
         let (answer,): (T,) = all.query_async(&mut connection).await.expect("an answer");
         answer
+    }
+
+    /// Returns the product, `Redis` or `Valkey`, and the version of every test server.
+    ///
+    /// # Panics
+    ///
+    /// If the program does not report them.
+    pub fn version() -> (&'static str, [u32; 3]) {
+        let output = Command::new(program())
+            .arg("--version")
+            .output()
+            .expect("redis-server, which ./test.sh installs");
+        let text = String::from_utf8_lossy(&output.stdout);
+        let (product, rest) = text.split_once(" v=").expect("a version");
+        let mut numbers = rest.split(['.', ' ']).filter_map(|number| number.parse().ok());
+        let product = if product.starts_with("Redis") { "Redis" } else { "Valkey" };
+        (product, [(); 3].map(|()| numbers.next().expect("three numbers")))
     }
 
     /// Returns whether the server accepts writes. One that is down does not.

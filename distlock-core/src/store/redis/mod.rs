@@ -303,8 +303,16 @@ impl RedisStore {
     /// Creates a store that uses an existing waiter registry. The nodes of a cluster share one.
     fn with_waiters(endpoint: Endpoint, settings: RedisSettings, waiters: Arc<Waiters>) -> Self {
         let (may_change, address) = (endpoint.sentinels.is_some(), endpoint.address.clone());
+        let is_default_user = endpoint.has_default_user() && !settings.common.redis_only.has_credentials;
         let (settings, selects_database) = (settings.into(), endpoint.selects_database());
-        let server = Server { address, settings, may_change, is_custom_connection: false, selects_database };
+        let server = Server {
+            address,
+            settings,
+            may_change,
+            is_custom_connection: false,
+            selects_database,
+            is_default_user,
+        };
         let listeners = Listeners { waiters, ..Listeners::default() };
         let managed =
             PerRuntimeConnection::new(Route::new(endpoint, Arc::clone(&server.settings)), listeners.clone());
