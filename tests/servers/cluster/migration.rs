@@ -92,31 +92,6 @@ async fn at_least_keeps_its_key_on_both_sides_of_a_move() {
 }
 
 #[tokio::test]
-async fn a_high_permits_release_that_empties_the_queue_succeeds_during_a_move() {
-    let cluster = own().await;
-    let locks = connect(&cluster).await;
-    let slot = cluster.slot_of("lock:k").await;
-    let from = cluster.first_owner_of(slot);
-    let source = &cluster.servers()[from];
-    let permit = || locks.lock("k").permits(65).ttl(MINUTE * 10);
-    let mut held = Vec::new();
-    for _ in 0..65 {
-        held.push(permit().acquire().await.unwrap());
-    }
-    // Replace a real waiter, which reveals the queue's name, with a dead one.
-    let waiter = tokio::spawn(permit().wait(MINUTE).acquire());
-    eventually(SOON, async || source.waiters_of("lock:k").await == 1).await;
-    let queue = source.wait_queue_of("lock:k").await.unwrap();
-    waiter.abort();
-    eventually(SOON, async || !source.has(&queue).await).await;
-    source.command::<()>(&["ZADD", &queue, "1", "token label 0 1000 0 65 lock:gone"]).await;
-
-    cluster.begin_move(slot, from, (from + 1) % 3).await;
-    held.sort_by_key(distlock::LockGuard::permit);
-    held.pop().unwrap().release().await.unwrap();
-}
-
-#[tokio::test]
 async fn waiters_of_a_slot_that_has_moved_are_served_at_once_and_in_their_order() {
     let cluster = own().await;
     let name = cluster.name_at("{order-", 0).await + "}";

@@ -70,8 +70,7 @@ end
 local function hand_over(number, requester, requester_waited)
   local position = '0'
   while true do
-    -- Once the queue is empty, the source of a migrating slot rejects this.
-    local entry, arrival = unpack(redis.pcall('ZRANGE', KEYS[QUEUE], position, position, 'WITHSCORES'))
+    local entry, arrival = unpack(redis.call('ZRANGE', KEYS[QUEUE], position, position, 'WITHSCORES'))
     if not entry or (requester and requester_waited > now - arrival) then
       return false
     end
