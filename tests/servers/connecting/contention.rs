@@ -9,6 +9,7 @@ use std::{
 use distlock::{LockError, LockManager};
 use test_support::{eventually, in_time};
 use tokio::{task::JoinSet, time::sleep};
+use tracing::instrument::WithSubscriber;
 
 use super::SOON;
 
@@ -53,7 +54,10 @@ impl Contention {
         let (observed, mut tasks) = (Arc::default(), JoinSet::new());
         for key in 0..KEYS {
             for locks in managers.iter().cycle().take(TASKS_PER_KEY) {
-                tasks.spawn(contend(locks.clone(), key, kinds[key % kinds.len()], Arc::clone(&observed)));
+                tasks.spawn(
+                    contend(locks.clone(), key, kinds[key % kinds.len()], Arc::clone(&observed))
+                        .with_current_subscriber(),
+                );
             }
         }
         Self { observed, tasks }
