@@ -83,7 +83,7 @@ suite() {
     local binaries
     binaries=$(step build_suite) || return
     if [ "$mode" = all ] && [ "$(id -u)" != 0 ]; then
-        echo "test.sh: the tests in tests/locking/file/as_root.rs run through sudo"
+        echo "test.sh: the tests that are marked with \"needs root\" run through sudo"
         sudo true || echo "test.sh: without sudo, they will fail" >&2
     fi
     start_report_here

@@ -38,6 +38,11 @@ impl Shortage {
         Self { resource, normal, _files: Vec::new() }
     }
 
+    /// Lets this user have only so many threads, in all of its processes.
+    pub(crate) fn of_threads_beyond(total: usize) -> Self {
+        Self { resource: Resource::Nproc, normal: limit(Resource::Nproc, total as u64), _files: Vec::new() }
+    }
+
     pub(crate) fn kinds() -> [Kind; 2] {
         [(|| Self::of_descriptors(0), NO_DESCRIPTOR), (Self::of_threads, NO_THREAD)]
     }
@@ -96,7 +101,12 @@ impl Child {
     /// Runs the test with this path, which starts with the crate's name. No thread of the child may panic.
     pub(crate) fn run(mut self, test: &str, url: &str) {
         let (_, name) = test.split_once("::").unwrap();
-        let output = self.0.args(["--exact", name, "--nocapture"]).env(URL, url).output().unwrap();
+        let output = self
+            .0
+            .args(["--exact", name, "--include-ignored", "--nocapture"])
+            .env(URL, url)
+            .output()
+            .unwrap();
         let (out, errors) =
             (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
         assert!(out.contains("1 passed") && !errors.contains("panicked"), "{out}{errors}");
