@@ -1,4 +1,4 @@
-//! `distlock run` when it is out of descriptors or threads.
+//! `distlock run` when it is out of descriptors or threads, or cannot read `/proc`.
 
 use std::time::Duration;
 
@@ -6,7 +6,10 @@ use nix::sys::signal::Signal;
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 use test_support::eventually;
 
-use crate::scene::{Job, Process, Scene, Store};
+use crate::{
+    process::assert_can_unshare,
+    scene::{Job, Process, Scene, Store},
+};
 
 fn supervisor_in(scene: &Scene) -> Process {
     let mut all = scene.distlock_processes().into_iter();
@@ -56,36 +59,81 @@ async fn every_limit_on_descriptors_gives_a_run_or_the_systems_error() {
     }
 }
 
-/// Starts a run whose command has a child that ignores SIGTERM, takes the supervisor's descriptors, and lets `stop` end the
-/// command. Asserts that the child is never alive without the lock, and returns the run's exit status.
-async fn stop_during_shortage(flags: &str, stop: impl FnOnce(&Job)) -> i32 {
-    let scene = Scene::new(Store::Redis);
-    scene.write("command", "echo $$ >command.pid; (trap '' TERM; exec setsid step child) & wait");
+/// A command with a child that ignores SIGTERM, and that only a list of the descendants reveals.
+const WITH_STUBBORN_CHILD: &str = "echo $$ >command.pid; (trap '' TERM; exec setsid step child) & wait";
+
+async fn start_with_stubborn_child(scene: &Scene, flags: &str) -> Job {
+    scene.write("command", WITH_STUBBORN_CHILD);
     let line = format!("distlock run k --ttl 10m --grace 100ms {flags} -- command 2>messages");
     let job = scene.start_job(false, &line).await;
-    let (command, child) = (scene.started("command").await, scene.started("child").await);
-    let supervisor = supervisor_in(&scene);
-    let end_shortage = take_descriptors_from(supervisor);
-    stop(&job);
-    command.exited().await;
-    // This is longer than a run waits for a process that has survived SIGKILL.
-    assert!(!scene.next_run("4s", "during the shortage").await && child.is_alive());
-    let message = scene.line_of("messages").await;
-    assert!(message.contains("failed to list") && message.contains("(os error 24)"), "{message}");
+    scene.started("child").await;
+    job
+}
 
-    end_shortage();
-    scene.assert_freed("after the shortage").await;
+/// Takes the supervisor's descriptors, and lets `stop` end the command. Asserts that its child is never alive without the
+/// lock, and returns the run's exit status.
+async fn stop_during_shortage(flags: &str, stop: impl FnOnce(&Job)) -> i32 {
+    let scene = Scene::new(Store::Redis);
+    let job = start_with_stubborn_child(&scene, flags).await;
+    let _never_ends = take_descriptors_from(supervisor_in(&scene));
+    stop(&job);
+    scene.started("command").await.exited().await;
+    scene.assert_freed("during the shortage").await;
     scene.job_status().await
 }
 
 #[tokio::test]
-async fn after_sigterm_the_lock_is_kept_while_the_descendants_cannot_be_listed() {
+async fn after_sigterm_the_descendants_are_killed_without_a_spare_descriptor() {
     assert_eq!(stop_during_shortage("", |job| job.leader.signal(Signal::SIGTERM)).await, 143);
 }
 
 #[tokio::test]
-async fn after_max_hold_the_lock_is_kept_while_the_descendants_cannot_be_listed() {
+async fn after_max_hold_the_descendants_are_killed_without_a_spare_descriptor() {
     assert_eq!(stop_during_shortage("--max-hold 10s", |_| ()).await, 74);
+}
+
+/// Many systems only let root trace a running process.
+#[tokio::test]
+#[ignore = "needs root"]
+async fn after_max_hold_the_lock_is_kept_while_the_descendants_cannot_be_listed() {
+    let scene = Scene::new(Store::Redis);
+    let _job = start_with_stubborn_child(&scene, "--max-hold 10s").await;
+    let id = supervisor_in(&scene).0;
+    let fault = format!("-P /proc/{id}/task/{id}/children -e inject=read:error=ENOMEM");
+    let _strace =
+        scene.script(&format!("echo $$ >strace.pid; exec strace -o trace -p {id} {fault}")).spawn().unwrap();
+    scene.started("command").await.exited().await;
+    // This is longer than a run waits for a process that has survived SIGKILL.
+    assert!(!scene.next_run("4s", "during the shortage").await && scene.started("child").await.is_alive());
+    let message = scene.line_of("messages").await;
+    assert!(message.contains("failed to list") && message.contains("(os error 12)"), "{message}");
+
+    scene.started("strace").await.signal(Signal::SIGTERM);
+    scene.assert_freed("after the shortage").await;
+    assert_eq!(scene.job_status().await, 74);
+}
+
+#[tokio::test]
+async fn a_run_that_has_lost_proc_still_kills_the_descendants_and_ends() {
+    assert_can_unshare().await;
+    let scene = Scene::new(Store::Redis);
+    // A user namespace may cover an inherited mount, but not remove it.
+    scene.write("command", &format!("mount -t tmpfs none /proc || exit; {WITH_STUBBORN_CHILD}"));
+    let job = scene.start_job(false, "unshare -Urm distlock run k --ttl 10m --grace 100ms -- command").await;
+    scene.started("child").await;
+    job.leader.signal(Signal::SIGTERM);
+    scene.assert_freed("without /proc").await;
+    assert_eq!(scene.job_status().await, 143);
+}
+
+/// Landlock denies opening a file, but not `stat`.
+#[tokio::test]
+async fn a_sandbox_that_denies_reading_proc_runs_the_command() {
+    let sandbox = "strace -f -o trace -P /proc/thread-self/children -e inject=openat:error=EACCES";
+    let scene = Scene::new(Store::File);
+    let run = scene.call(&format!("{sandbox} distlock run k -- echo ran")).await;
+    assert_eq!((run.status, &*run.stdout), (0, "ran\n"), "{}", run.stderr);
+    assert!(scene.read("trace").contains("(INJECTED)"));
 }
 
 #[tokio::test]
