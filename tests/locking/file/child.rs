@@ -76,6 +76,8 @@ pub(super) fn shell(directory: &Path, script: &str) {
 #[ignore = "a child process of other tests"]
 async fn main() {
     let Ok(url) = env::var("DISTLOCK_CHILD_URL") else { return };
+    #[cfg(target_os = "linux")]
+    super::hardened::apply_requested_filters();
     let timeout =
         env::var(RESPONSE_TIMEOUT_MS).map_or(TIMEOUT, |ms| Duration::from_millis(ms.parse().unwrap()));
     let run = async {

@@ -19,6 +19,8 @@ pub(crate) mod format;
 #[cfg(target_os = "linux")]
 mod full_disk;
 #[cfg(target_os = "linux")]
+mod hardened;
+#[cfg(target_os = "linux")]
 mod host_name;
 mod paths;
 #[cfg(target_os = "linux")]

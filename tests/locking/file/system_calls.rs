@@ -182,6 +182,7 @@ async fn a_process_that_is_killed_before_any_change_leaves_a_usable_directory() 
         while kill_at(call, kills + 1, only).await {
             kills += 1;
         }
-        assert!(kills > 0, "the child never called {call} on {only:?}");
+        // Only root's files need another owner.
+        assert_eq!(kills > 0, call != "fchown" || user_id() == 0, "{kills} calls of {call} on {only:?}");
     }
 }
