@@ -42,3 +42,17 @@ async fn a_payment_takes_two_requests_and_two_durable_commits_and_a_replay_takes
     assert_eq!(pay(&db.locks, &mut connection, 1).await.unwrap(), 1);
     assert_eq!((requests() - before, db.count("commits WHERE is_durable").await), (3, 2));
 }
+
+/// Pgpool-II and `PgDog` can send a `SELECT` to a standby unless it starts with this comment.
+#[tokio::test]
+async fn the_queries_in_the_users_transaction_are_marked_for_the_primary() {
+    let db = Database::start_with(&["log_statement=all"]).await;
+    let mut connection = connect(&db.server.url()).await;
+    pay(&db.locks, &mut connection, 1).await.unwrap();
+    db.locks.lock("k").acquire().await.unwrap().commit(connection.begin().await.unwrap()).await.unwrap();
+    let log = db.server.log();
+    for call in ["WHERE distlock.check(", "WHERE distlock.done("] {
+        let query = log.lines().rfind(|line| line.contains(call)).unwrap();
+        assert!(query.contains(": /* pgdog_role: primary */ SELECT"), "{query}");
+    }
+}
