@@ -6,10 +6,10 @@ use std::{
     path::PathBuf,
 };
 
-use crate::{INDEX, UNPUBLISHED_RELEASES, manual, none, root, text};
+use crate::{INDEX, manual, none, root, text};
 
 /// The pages outside the manual whose links are checked.
-const OTHER_PAGES: [&str; 10] = [
+const OTHER_PAGES: [&str; 9] = [
     "examples/README.md",
     "README.md",
     "CHANGELOG.md",
@@ -17,7 +17,6 @@ const OTHER_PAGES: [&str; 10] = [
     "DESIGN.md",
     "SECURITY.md",
     "UPGRADING.md",
-    UNPUBLISHED_RELEASES,
     "distlock-cli/README.md",
     "distlock-macros/attribute.md",
 ];

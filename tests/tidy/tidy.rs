@@ -48,13 +48,10 @@ fn files(folder: &str, ending: &str) -> BTreeMap<String, String> {
 /// The manual's index, which is also the documentation of `distlock::guide`.
 const INDEX: &str = "docs/README.md";
 
-/// The older part of `UPGRADING.md`, which is not in the manual.
-const UNPUBLISHED_RELEASES: &str = "docs/unpublished-releases.md";
-
 /// The manual's pages in `docs/`, without the index and without symbolic links to them.
 fn manual() -> BTreeMap<String, String> {
     let mut pages = files("docs", ".md");
-    pages.retain(|file, _| file != INDEX && file != UNPUBLISHED_RELEASES && !root().join(file).is_symlink());
+    pages.retain(|file, _| file != INDEX && !root().join(file).is_symlink());
     pages
 }
 

@@ -508,7 +508,7 @@ impl LockManagerBuilder {
     ///
     /// The default is the current runtime when the manager is created, if that runtime is multi-threaded. If
     /// there is no such runtime, or it has shut down, or it does not start the call within 200 ms,
-    /// distlock uses a background thread instead. That thread is started on first use.
+    /// distlock uses a background thread instead. `connect` starts that thread, and after `build`, the first lock does.
     pub fn runtime(mut self, runtime: Handle) -> Self {
         self.runtime = Some(runtime);
         self

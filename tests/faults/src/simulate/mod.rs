@@ -40,34 +40,37 @@ use hosts::{FORKED, Hosts, PLANNED};
 use network::{HostEvent, Network};
 use plan::{Fault, Kinds, Plan, seconds};
 
-/// The seeds whose schedules once broke a promise, or break one in a planted fault. They mean the same as long as `Plan::draw` draws the same.
+/// The regression seeds, and what each exercises. A seed keeps its plan as long as `Plan::draw` is unchanged.
 ///
-/// 48, 53: a waiter that had moved to another runtime stayed registered.
-/// 115: a question that had panicked under one waiter was left to the next one.
-/// 525: a waiter that a release named overtook the first in the queue, by the time that its message took.
-/// 720: a claim that was sent again ran after its lease's release, and undid it.
-/// 1135: a late message for a call that had changed runtimes released its key before the call did, which reported a loss.
-/// 1294: a waiter whose release had panicked stayed registered.
-/// 1741: a release that answered a late message came before the caller's own, which then reported a loss.
-/// 3876: a waiter that kept its key taken while the server was down stayed in memory.
-/// 7713: with permits, a waiter whose `at_least` had no connection at its end stayed registered.
-/// 9484: an acquire that was held up for 13 s took the key for its ttl, because its lease was only shortened.
-/// 48471: with permits, a release gave its permit to a waiter of its process that had just been handed another one.
-/// 202962: a waiter that asked while the wait queues were refused stayed registered for good.
-/// 402643: a call reported a loss, because a second release came before its own, which only shortened it.
-/// 409609: the same, because the waiter was granted the key by its own question and by a release.
-/// 707284: with permits, two of them lapsed, and the second waiter asked for its own 1.2 s after the first one's.
-/// 1000215: a waiter whose caller had gone stayed registered, because its question panicked.
-/// 1008204: an acquire that was sent twice, and answered neither time, took the key for its ttl.
-/// 4009290: two holders, because an acquire without wait queue took a hand-over for a lease of its own.
-/// 4023387: a fencing token fell, because a late message was confirmed by a later hand-over.
-/// 7010958: a late question took the key, since a release had ended the waiter's place in the queue.
-/// 8011578: a waiter that was passed over went on with its body when its late question had taken the key.
-/// 33000885: a late question took the key for its ttl, because the release after a newer one was the last.
-/// 34066043: two holders, because a new lease was taken for the one before, which its owner had not claimed.
-/// 39042095: as 9484, because the caller's own release had shortened the lease, and not the keeper's.
-/// 41025783: a waiter whose question a read-only server had refused stayed in the wait queue for 10 s.
-/// 72011459: a key that was handed to a waiter which had gone was released once, and the server stood still.
+/// - 48, 53: a waiter moves to another runtime.
+/// - 115: a request panics while another waiter is next in its runtime.
+/// - 525: a release nominates a local waiter that arrived just after the first in the queue.
+/// - 720: a resent command arrives after its lease's release.
+/// - 1135: a late hand-over message reaches a call that has changed runtimes.
+/// - 1294: a waiter's release panics.
+/// - 1741: the release for a late hand-over message races with the caller's own.
+/// - 3593: a process loses three connections in a row while the server is out of memory.
+/// - 3876: a former waiter with `at_least` ends while the server is down.
+/// - 6244: a function blocks its thread past its lease, amid half-closed connections and a read-only server.
+/// - 7274: managers shut down, some repeatedly, while their first calls begin.
+/// - 7713: with permits, a former waiter with `at_least` ends without a connection.
+/// - 9484: an acquire is delayed until after the keeper has shortened its lease for `at_least`.
+/// - 48471: with permits, a release finds a local waiter that has just been handed another permit.
+/// - 202962: a waiter sends a request while the server rejects the wait queues.
+/// - 402643: a second release overtakes a call's own, which only shortens the lease.
+/// - 409609: the same, for a waiter that is granted the key both by its request and by a release.
+/// - 707284: with permits, two leases expire while two calls wait.
+/// - 1000215: the request of a cancelled waiter panics.
+/// - 1008204: an acquire is sent twice, and gets no reply either time.
+/// - 4009290: a polling acquire finds an earlier hand-over to its owner.
+/// - 4023387: a fenced hand-over's message arrives after a later hand-over to the same owner.
+/// - 7010958: a request arrives after its waiter has left the queue.
+/// - 8011578: the late request of a skipped waiter acquires the key.
+/// - 33000885: a request arrives after a newer one and its release.
+/// - 34066043: an owner gets a new lease after one that it never used.
+/// - 39042095: as 9484, but the caller's own release shortens the lease.
+/// - 41025783: a read-only server rejects the request of a queued waiter.
+/// - 72011459: a key is handed to a cancelled waiter, and the server stalls during its release.
 pub const ONCE_BROKEN: [u64; 30] = [
     48, 53, 115, 525, 720, 1135, 1294, 1741, 3593, 3876, 6244, 7274, 7713, 9484, 48_471, 202_962, 402_643,
     409_609, 707_284, 1_000_215, 1_008_204, 4_009_290, 4_023_387, 7_010_958, 8_011_578, 33_000_885,
