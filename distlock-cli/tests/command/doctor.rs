@@ -54,7 +54,7 @@ async fn what_is_weak_is_no_failure_and_says_what_to_change() {
     let (status, report) = report(&server.url()).await;
     assert_eq!((status, &report["worst"]), (0, &Value::from("weak")));
     assert!(check(&report, "eviction").1.contains("set `maxmemory-policy noeviction`"));
-    assert!(check(&report, "persistence").1.contains("set `appendonly yes`"));
+    assert!(check(&report, "persistence").1.contains("run `CONFIG SET appendonly yes`"));
 }
 
 #[tokio::test]

@@ -279,10 +279,10 @@ impl OpenTransaction {
 
     fn remedy(self) -> String {
         match (self.backend_pid, self.prepared_xid) {
-            (Some(pid), _) => format!("run `SELECT pg_terminate_backend({pid})`"),
+            (Some(pid), _) => format!("run `SELECT pg_terminate_backend({pid})` to roll it back"),
             (None, Some(xid)) => format!(
                 "look up transaction {xid} in `pg_prepared_xacts` and end it with `COMMIT PREPARED` or \
-                 `ROLLBACK PREPARED`"
+                 `ROLLBACK PREPARED`, as its coordinator decides"
             ),
             (None, None) => {
                 "look up its backend in `distlock.holders` or `pg_locks` and end it with `pg_terminate_backend`"

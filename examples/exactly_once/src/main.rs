@@ -12,7 +12,7 @@
 //!
 //! Environment variables:
 //!
-//! - `DATABASE_URL` selects the database.
+//! - `DATABASE_URL` selects the database. Use an empty one, because the program creates and fills a `payments` table.
 //! - `LOCKS_URL` gives the lock manager another route to that database, for example to bypass a pooler
 //!   (default: `DATABASE_URL`).
 //! - `PORT` sets the port (default: 3000).

@@ -89,6 +89,7 @@ async fn a_diagnosis_finds_a_directory_that_its_users_cannot_share() {
     };
     let (state, finding) = check_after("chgrp -R $(id -g) .; chmod g+rwx .").await;
     assert!(state == CheckState::Weak && finding.contains("chmod -R ug+rwX"), "{finding}");
+    assert!(finding.contains("if the directory has nothing but locks"), "{finding}");
     assert_eq!(check_after("chmod -R ug+rwX .").await.0, CheckState::Ok);
 }
 

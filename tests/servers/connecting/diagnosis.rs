@@ -73,7 +73,10 @@ async fn a_server_that_grants_without_its_replicas_is_warned_of() {
     })
     .await;
     let texts = warnings(&primary).await;
-    assert!(texts.len() == 1 && texts[0].contains("`min-replicas-to-write 1`"), "{texts:?}");
+    assert!(
+        texts.len() == 1 && texts[0].contains("two replicas, set `min-replicas-to-write 1`"),
+        "{texts:?}"
+    );
     eventually(SOON, async || {
         primary.command::<()>(&["CONFIG", "SET", "min-replicas-to-write", "1"]).await;
         let info: String = primary.command(&["INFO", "replication"]).await;

@@ -4,7 +4,7 @@ use std::fs;
 
 use distlock::{CheckState, CheckSubject, LockError, LockManager};
 use redis::{FromRedisValue, RedisResult};
-use test_support::{RedisServer, TempDir};
+use test_support::{RedisServer, TempDir, eventually};
 
 use super::SOON;
 use crate::long_timeouts;
@@ -112,4 +112,65 @@ async fn a_diagnosis_as_another_user_names_the_condition_for_surviving_a_restart
         let has_condition = check.finding.contains("provided that the user `default` keeps `~* &* +@all`");
         assert_eq!((check.state, has_condition), (CheckState::Ok, login == LOCKS), "{login}: {check:?}");
     }
+}
+
+/// The login of another application, which was there first.
+const SHOP: &str = ":shop";
+
+/// Starts a server with snapshots, that application's password and its data. `password` is the setting for that password.
+async fn in_use(password: &str) -> Installation {
+    let directory = TempDir::new();
+    let acl_file = directory.path().join("users.acl");
+    fs::write(&acl_file, "user default on >shop ~* &* +@all\n").unwrap();
+    let password = password.replace("ACL_FILE", &format!("\"{}\"", acl_file.display()));
+    let redis = Installation::start(directory, &format!("save 3600 1\n{password}"));
+    redis.run::<()>(SHOP, "SET cart full").await.unwrap();
+    redis
+}
+
+#[tokio::test]
+async fn the_advice_on_appendonly_keeps_the_data_that_an_edit_alone_erases() {
+    let redis = in_use("requirepass shop").await;
+    let diagnosis = redis.connect(SHOP).await.diagnose().await;
+    let finding = &diagnosis.servers[0].check(CheckSubject::Persistence).unwrap().finding;
+    let steps: Vec<_> = finding.split('`').skip(1).step_by(2).collect();
+    let [command, setting] = steps[..] else { panic!("{finding}") };
+    assert_eq!(command, advice("CONFIG SET appendonly"));
+    redis.run::<()>(SHOP, command).await.unwrap();
+    eventually(SOON, async || {
+        let info: String = redis.run(SHOP, advice("INFO persistence")).await.unwrap();
+        ["aof_rewrite_in_progress", "aof_rewrite_scheduled", "aof_last_bgrewrite_status"]
+            .iter()
+            .all(|field| info.contains(advice(field)))
+    })
+    .await;
+    let redis = redis.restart(SHOP, setting).await;
+    assert!(redis.run::<bool>(SHOP, "EXISTS cart").await.unwrap());
+    assert_eq!(redis.connect(SHOP).await.diagnose().await.worst(), Some(CheckState::Ok));
+
+    // Source: redis/redis#12484.
+    let control = in_use("requirepass shop").await.restart(SHOP, setting).await;
+    assert!(!control.run::<bool>(SHOP, "EXISTS cart").await.unwrap());
+}
+
+#[tokio::test]
+async fn the_advice_on_acls_keeps_the_password_that_a_new_acl_file_switches_off() {
+    for (password, save) in [("requirepass shop", "CONFIG REWRITE"), ("aclfile ACL_FILE", "ACL SAVE")] {
+        let mut redis = in_use(password).await;
+        // A rule that is in a file twice would keep the server from starting.
+        for _ in 0..2 {
+            redis.run::<()>(SHOP, acl_command()).await.unwrap();
+            redis.run::<()>(SHOP, advice(save)).await.unwrap();
+            redis = redis.restart(SHOP, "").await;
+        }
+        super::works(&redis.connect(LOCKS).await).await;
+        assert!(redis.run::<bool>(SHOP, "EXISTS cart").await.unwrap(), "{save}");
+        assert_eq!(redis.run::<()>("", "EXISTS cart").await.unwrap_err().code(), Some("NOAUTH"), "{save}");
+    }
+
+    let control = in_use("requirepass shop").await;
+    let acl_file = control.directory.path().join("new.acl");
+    fs::write(&acl_file, acl_line()).unwrap();
+    let control = control.restart(SHOP, &format!("aclfile \"{}\"", acl_file.display())).await;
+    assert!(control.run::<bool>("", "EXISTS cart").await.unwrap());
 }

@@ -92,19 +92,30 @@ pub(super) fn with_access_advice(error: StoreError, root: &Path) -> StoreError {
         return error;
     }
     let advice = match root.try_exists() {
-        _ if !cfg!(unix) => "give this user access to the lock directory and everything in it".to_owned(),
-        Ok(true) => format!(
-            "run as the owner of the lock directory, or change its permissions if it only contains locks: for \
-             one user, run `sudo chown -R USER {path} && sudo chmod -R u+rwX {path}`; for several users, {}",
-            how_to_share(root),
-            path = shell_word(root),
-        ),
+        _ if !cfg!(unix) => if_only_locks("give this user access to everything in it"),
+        Ok(true) => {
+            let change = format!(
+                "change its permissions: for one user, run `sudo chown -R USER {path} && sudo chmod -R u+rwX {path}`; \
+                 for several users, {}",
+                how_to_share(root),
+                path = shell_word(root),
+            );
+            format!("run as the owner of the lock directory, or {}", if_only_locks(&change))
+        }
         Ok(false) => {
             format!("create the lock directory with `sudo install -d -m 700 -o USER {}`", shell_word(root))
         }
-        Err(_) => "let this user enter that directory, or keep the locks elsewhere".to_owned(),
+        Err(_) => "keep the locks elsewhere, or let this user enter that directory if it has nothing private"
+            .to_owned(),
     };
     error.with_advice(&advice)
+}
+
+/// Restricts the advice for a recursive change, which could break another program or expose its secrets.
+pub(super) fn if_only_locks(change: &str) -> String {
+    format!(
+        "if the directory has nothing but locks, {change}; otherwise use a separate directory for the locks"
+    )
 }
 
 /// The commands are recursive, because each file has copied the directory's permissions when it was created.

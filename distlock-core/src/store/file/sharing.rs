@@ -30,7 +30,7 @@ pub(super) fn problem_of(directory: &Directory) -> Option<String> {
             file.display()
         )
     };
-    Some(format!("{problem}; {}", errors::how_to_share(&directory.root)))
+    Some(format!("{problem}; {}", errors::if_only_locks(&errors::how_to_share(&directory.root))))
 }
 
 /// Leaves out temporary files, which get their permissions after their names.
