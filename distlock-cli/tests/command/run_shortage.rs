@@ -92,16 +92,18 @@ async fn after_max_hold_the_descendants_are_killed_without_a_spare_descriptor() 
     assert_eq!(stop_during_shortage("--max-hold 10s", |_| ()).await, 74);
 }
 
-/// Many systems only let root trace a running process.
-#[tokio::test]
-#[ignore = "needs root"]
-async fn after_max_hold_the_lock_is_kept_while_the_descendants_cannot_be_listed() {
+/// Like [`stop_during_shortage`], but the supervisor's reads of `/proc` fail. Many systems only let root attach `strace`.
+async fn stop_while_reads_fail(flags: &str, stop: impl FnOnce(&Job)) -> i32 {
     let scene = Scene::new(Store::Redis);
-    let _job = start_with_stubborn_child(&scene, "--max-hold 10s").await;
+    let job = start_with_stubborn_child(&scene, flags).await;
     let id = supervisor_in(&scene).0;
     let fault = format!("-P /proc/{id}/task/{id}/children -e inject=read:error=ENOMEM");
-    let _strace =
-        scene.script(&format!("echo $$ >strace.pid; exec strace -o trace -p {id} {fault}")).spawn().unwrap();
+    let _strace = scene
+        .script(&format!("echo $$ >strace.pid; exec strace -o trace -p {id} {fault} 2>strace.log"))
+        .spawn()
+        .unwrap();
+    eventually(crate::SOON, async || scene.read("strace.log").contains("attached")).await;
+    stop(&job);
     scene.started("command").await.exited().await;
     // This is longer than a run waits for a process that has survived SIGKILL.
     assert!(!scene.next_run("4s", "during the shortage").await && scene.started("child").await.is_alive());
@@ -110,7 +112,19 @@ async fn after_max_hold_the_lock_is_kept_while_the_descendants_cannot_be_listed(
 
     scene.started("strace").await.signal(Signal::SIGTERM);
     scene.assert_freed("after the shortage").await;
-    assert_eq!(scene.job_status().await, 74);
+    scene.job_status().await
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn after_sigterm_the_lock_is_kept_while_the_descendants_cannot_be_listed() {
+    assert_eq!(stop_while_reads_fail("", |job| job.leader.signal(Signal::SIGTERM)).await, 143);
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn after_max_hold_the_lock_is_kept_while_the_descendants_cannot_be_listed() {
+    assert_eq!(stop_while_reads_fail("--max-hold 10s", |_| ()).await, 74);
 }
 
 #[tokio::test]

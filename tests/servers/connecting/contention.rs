@@ -8,7 +8,7 @@ use std::{
 
 use distlock::{LockError, LockManager};
 use test_support::{eventually, in_time};
-use tokio::{task::JoinSet, time::sleep};
+use tokio::{sync::watch, task::JoinSet, time::sleep};
 use tracing::instrument::WithSubscriber;
 
 use super::SOON;
@@ -40,37 +40,58 @@ struct Observed {
     completed: HashSet<String>,
     turns: usize,
     faults: Vec<String>,
-    is_ending: bool,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Pace {
+    Full,
+    /// Only one task of each manager runs, for the same key. The full load would starve the test's own commands.
+    Light,
+    Ended,
 }
 
 pub(super) struct Contention {
     observed: Arc<Mutex<Observed>>,
+    pace: watch::Sender<Pace>,
     tasks: JoinSet<()>,
 }
 
 impl Contention {
     /// Starts the tasks. The keys take turns at the `kinds`.
     pub(super) fn start(managers: &[LockManager; 2], kinds: &[Kind]) -> Self {
-        let (observed, mut tasks) = (Arc::default(), JoinSet::new());
-        for key in 0..KEYS {
-            for locks in managers.iter().cycle().take(TASKS_PER_KEY) {
-                tasks.spawn(
-                    contend(locks.clone(), key, kinds[key % kinds.len()], Arc::clone(&observed))
-                        .with_current_subscriber(),
-                );
-            }
+        let (observed, pace, mut tasks) = (Arc::default(), watch::Sender::new(Pace::Light), JoinSet::new());
+        for (task, locks) in managers.iter().cycle().take(KEYS * TASKS_PER_KEY).enumerate() {
+            let (key, always_runs) = (task / TASKS_PER_KEY, task < managers.len());
+            let (locks, kind, observed, mut pace) =
+                (locks.clone(), kinds[key % kinds.len()], Arc::clone(&observed), pace.subscribe());
+            let contend = async move {
+                let mut turn = 0;
+                while pace
+                    .wait_for(|pace| always_runs || *pace != Pace::Light)
+                    .await
+                    .is_ok_and(|pace| *pace != Pace::Ended)
+                {
+                    take_turn(&locks, key, turn, kind, &observed).await;
+                    turn += 1;
+                }
+            };
+            tasks.spawn(contend.with_current_subscriber());
         }
-        Self { observed, tasks }
+        Self { observed, pace, tasks }
     }
 
-    /// Waits for this many further turns, and fails at the first fault.
+    /// Runs the full load for this many further turns, and fails at the first fault or without progress.
     pub(super) async fn run_for(&self, turns: usize) {
-        let goal = self.turns_without_fault() + turns;
-        eventually(SOON * 3, async || self.turns_without_fault() >= goal).await;
+        self.pace.send_replace(Pace::Full);
+        let start = self.turns_without_fault();
+        for turn in start..start + turns {
+            eventually(SOON, async || self.turns_without_fault() > turn).await;
+        }
+        self.pace.send_replace(Pace::Light);
     }
 
     pub(super) async fn end(mut self) {
-        self.observed.lock().unwrap().is_ending = true;
+        self.pace.send_replace(Pace::Ended);
         in_time(SOON, std::mem::take(&mut self.tasks).join_all()).await;
         self.turns_without_fault();
     }
@@ -82,20 +103,20 @@ impl Contention {
     }
 }
 
-async fn contend(locks: LockManager, key: usize, kind: Kind, observed: Arc<Mutex<Observed>>) {
-    for job in (0..usize::MAX).take_while(|_| !observed.lock().unwrap().is_ending) {
-        // Valkey 9.1 only tears the messages for long keys.
-        let key = format!("{key:-<100}{}", if kind == Kind::Once { job } else { 0 });
-        let (request, work) =
-            (locks.lock(&key).permits(kind.permits()).wait_forever(), work(&key, kind, &observed));
-        let ended = if kind == Kind::Once {
-            request.once(SOON * 100).run_once(work).await
-        } else {
-            request.run(work).await
-        };
-        match ended {
-            Ok(_) | Err(LockError::AlreadyDone { .. }) => {}
-            Err(error) => return observed.lock().unwrap().faults.push(format!("{error:?}")),
+async fn take_turn(locks: &LockManager, key: usize, turn: usize, kind: Kind, observed: &Mutex<Observed>) {
+    // Valkey 9.1 only tears the messages for long keys.
+    let key = format!("{key:-<100}{}", if kind == Kind::Once { turn } else { 0 });
+    let (request, work) =
+        (locks.lock(&key).permits(kind.permits()).wait_forever(), work(&key, kind, observed));
+    let ended = match kind {
+        Kind::Once => request.once(SOON * 100).run_once(work).await,
+        Kind::Plain | Kind::Semaphore => request.run(work).await,
+    };
+    match ended {
+        Ok(_) | Err(LockError::AlreadyDone { .. }) => {}
+        Err(error) => {
+            observed.lock().unwrap().faults.push(format!("{error:?}"));
+            sleep(SOON / 10).await;
         }
     }
 }

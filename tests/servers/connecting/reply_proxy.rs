@@ -58,7 +58,7 @@ async fn read_frame(from: &mut BufReader<ReadHalf<'_>>) -> io::Result<Frame> {
             (b'*' | b'>' | b'~', Ok(values)) => length += values,
             (b'%', Ok(pairs)) => length += 2 * pairs,
             (b'$' | b'=', Ok(bytes)) => {
-                _ = (&mut *from).take(bytes as u64 + 2).read_to_end(&mut part).await?
+                (&mut *from).take(bytes as u64 + 2).read_to_end(&mut part).await?;
             }
             _ => {}
         }

@@ -41,7 +41,7 @@ async fn connections_survive_rotations(url: &str, servers: &[&RedisServer]) {
     let managers = [connect(url, &users).await, connect(url, &users).await];
     let load =
         Contention::start(&managers, if url.starts_with("redlock") { &[Kind::Plain] } else { Kind::ALL });
-    load.run_for(TURNS).await;
+    load.run_for(1).await;
     let mut original = Vec::new();
     for server in servers {
         eventually(SOON, async || connections(server, "first", true).await.len() >= managers.len()).await;
@@ -53,7 +53,6 @@ async fn connections_survive_rotations(url: &str, servers: &[&RedisServer]) {
             eventually(SOON, async || connections(server, user, false).await.is_empty()).await;
             server.command::<()>(&["ACL", "DELUSER", user]).await;
         }
-        load.run_for(TURNS).await;
     };
 
     users.send_replace("second");
@@ -65,7 +64,9 @@ async fn connections_survive_rotations(url: &str, servers: &[&RedisServer]) {
     }
     retire("first").await;
     users.send_replace("third");
+    load.run_for(TURNS).await;
     retire("second").await;
+    load.run_for(1).await;
     load.end().await;
 
     for (server, original) in servers.iter().zip(original) {

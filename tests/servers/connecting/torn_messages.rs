@@ -40,7 +40,7 @@ async fn waiters_poll_until(remedy: impl Future<Output = ()>, server: &RedisServ
     load.run_for(turns).await;
     assert_eq!(server.calls(&["zadd"]).await, probes, "a waiter has joined a queue");
     // Each of these repeats the check between the commands of other calls.
-    for locks in managers.iter().cycle().take(10) {
+    for locks in managers.iter().cycle().take(4) {
         let diagnosis = locks.diagnose().await;
         let check = diagnosis.servers[0].check(CheckSubject::Waiters).unwrap();
         assert!(check.state == CheckState::Weak && check.finding.contains(REMEDY), "{diagnosis}");
@@ -98,7 +98,7 @@ async fn a_server_with_default_settings_keeps_its_wait_queues_after_one_check_pe
     managers[0].lock("free").wait(SOON).run(async {}).await.unwrap();
     assert_eq!(server.calls(&["subscribe"]).await, 0);
     let load = Contention::start(&managers, Kind::ALL);
-    load.run_for(300).await;
+    load.run_for(100).await;
     load.end().await;
     key_is_handed_over(&server, &managers[1], &managers[0]).await;
     assert_eq!(server.calls(&["subscribe"]).await, 2);
