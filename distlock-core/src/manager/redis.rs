@@ -72,6 +72,7 @@ impl LockManagerBuilder {
     ///   Prefer `redis::aio::ConnectionManager`, from the `connection-manager` feature of redis-rs, because a
     ///   plain `MultiplexedConnection` does not reconnect.
     /// - Waiters poll for the lock, because distlock cannot use the connection for pub/sub.
+    /// - The connection must not have its own credentials provider, because a rejected `AUTH` can admit a second holder.
     /// - You should create the connection with `TcpSettings::set_nodelay(true)`. Otherwise a command can be
     ///   delayed by up to a round trip, until the previous command is acknowledged.
     ///
@@ -216,6 +217,7 @@ impl LockManagerBuilder {
     /// The delay alone does not protect against a partitioned old primary that keeps granting locks. For
     /// that, set `min-replicas-to-write 1` and `min-replicas-max-lag s` on the servers, and use a delay of
     /// your longest TTL plus `s` seconds. That needs two replicas, or the primary rejects every write after a failover.
+    /// It also needs Redis 6.2.7 or later.
     ///
     /// The delay starts when the first connection sees a new replication ID and records the server's time.
     /// distlock cannot detect a promotion behind a proxy that keeps client connections open.

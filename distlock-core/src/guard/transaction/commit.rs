@@ -70,6 +70,7 @@ impl LockGuard {
     /// write therefore cannot commit, however long this process is paused. This covers the same locks as a
     /// [`ticket`](Self::ticket): this guard's keys, the other attributes of its function, the running locks under which
     /// it was acquired, and the locks that enclose this call.
+    /// "Known server bugs" in `distlock::guide::guarantees` has two rare exceptions.
     ///
     /// Above READ COMMITTED, take every lock before you begin the transaction. If the transaction's snapshot is older
     /// than a lock, the check fails. A lock that only encloses this call is skipped instead, and does not protect the

@@ -41,6 +41,7 @@ impl LockGuard {
     /// `SELECT distlock.check($1)` fails its transaction if a lock has been lost, and otherwise keeps others from
     /// acquiring the locks until the transaction ends. A stale write therefore cannot commit, however long this
     /// process is paused. The transaction must be in the database that holds the locks.
+    /// "Known server bugs" in `distlock::guide::guarantees` has two rare exceptions.
     ///
     /// A ticket covers these locks, if they belong to the guard's manager:
     ///

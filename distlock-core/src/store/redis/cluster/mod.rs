@@ -48,7 +48,7 @@ use crate::{
 ///
 /// Each lock is stored on the primary that owns its hash slot. The store opens one connection for each
 /// primary and tokio runtime. After resharding or a failover, a lease survives if the cluster had migrated or
-/// replicated it to the new primary.
+/// replicated it to the new primary. "Known server bugs" in `distlock::guide::guarantees` has the exceptions.
 ///
 /// # Examples
 /// ```no_run
