@@ -10,7 +10,6 @@ use futures_util::stream::{BoxStream, repeat_with};
 use redis::{BasicAuth, RedisResult, StreamingCredentialsProvider};
 use test_support::{RedisServer, eventually};
 use tokio::sync::watch;
-use tracing::subscriber::set_default;
 
 use super::{
     SOON, connections,
@@ -31,8 +30,16 @@ async fn connect(url: &str, users: &watch::Sender<&'static str>) -> LockManager 
 
 /// Rotates to a user that the `servers` learn late, and then to a user that they already know.
 async fn connections_survive_rotations(url: &str, servers: &[&RedisServer]) {
-    let log = Warnings::default();
-    let _guard = set_default(log.clone());
+    // Any connection can be the one that warns, including that of the background thread.
+    let log = Warnings::of_all_threads();
+    let is_ours = |word: &str| {
+        let address = word.trim_matches('"');
+        address.starts_with("127.")
+            && (url.contains(address) || servers.iter().any(|server| server.url().contains(address)))
+    };
+    let warnings = || -> Vec<_> {
+        log.containing(WARNING).into_iter().filter(|text| text.split(' ').any(is_ours)).collect()
+    };
     for server in servers {
         add_user(server, "first").await;
         add_user(server, "third").await;
@@ -47,7 +54,6 @@ async fn connections_survive_rotations(url: &str, servers: &[&RedisServer]) {
         eventually(SOON, async || connections(server, "first", true).await.len() >= managers.len()).await;
         original.push(connections(server, "first", true).await);
     }
-    log.take();
     let retire = async |user| {
         for server in servers {
             eventually(SOON, async || connections(server, user, false).await.is_empty()).await;
@@ -58,7 +64,7 @@ async fn connections_survive_rotations(url: &str, servers: &[&RedisServer]) {
     users.send_replace("second");
     load.run_for(TURNS).await;
     let expected = managers.len() * servers.len();
-    eventually(SOON, async || log.count(WARNING) >= expected).await;
+    eventually(SOON, async || warnings().len() >= expected).await;
     for server in servers {
         add_user(server, "second").await;
     }
@@ -73,7 +79,7 @@ async fn connections_survive_rotations(url: &str, servers: &[&RedisServer]) {
         let current = connections(server, "third", true).await;
         assert!(original.is_subset(&current), "{original:?} were replaced by {current:?}");
     }
-    let warnings = log.take();
+    let warnings = warnings();
     assert_eq!(warnings.len(), expected, "{warnings:#?}");
     assert!(!warnings.concat().contains("second"), "a password was logged: {warnings:#?}");
 }

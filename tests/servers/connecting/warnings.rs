@@ -2,7 +2,7 @@
 
 use std::{
     fmt::{Debug, Write},
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, OnceLock},
 };
 
 use tracing::{
@@ -16,9 +16,18 @@ use tracing::{
 pub(crate) struct Warnings(Arc<Mutex<Vec<String>>>);
 
 impl Warnings {
-    /// Returns how many warnings since the last `take` contain `text`.
-    pub(crate) fn count(&self, text: &str) -> usize {
-        self.0.lock().unwrap().iter().filter(|warning| warning.contains(text)).count()
+    /// Collects the warnings of every thread that has no subscriber, including those of other tests in this process.
+    pub(crate) fn of_all_threads() -> &'static Self {
+        static GLOBAL: OnceLock<Warnings> = OnceLock::new();
+        GLOBAL.get_or_init(|| {
+            let log = Self::default();
+            tracing::subscriber::set_global_default(log.clone()).unwrap();
+            log
+        })
+    }
+
+    pub(crate) fn containing(&self, text: &str) -> Vec<String> {
+        self.0.lock().unwrap().iter().filter(|warning| warning.contains(text)).cloned().collect()
     }
 
     /// Takes what was logged since the last call.
