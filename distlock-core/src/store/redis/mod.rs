@@ -303,7 +303,9 @@ impl RedisStore {
     /// Creates a store that uses an existing waiter registry. The nodes of a cluster share one.
     fn with_waiters(endpoint: Endpoint, settings: RedisSettings, waiters: Arc<Waiters>) -> Self {
         let (may_change, address) = (endpoint.sentinels.is_some(), endpoint.address.clone());
-        let is_default_user = endpoint.has_default_user() && !settings.common.redis_only.has_credentials;
+        let is_default_user = endpoint.has_default_user();
+        #[cfg(feature = "credentials")]
+        let is_default_user = is_default_user && settings.security.credentials.is_none();
         let (settings, selects_database) = (settings.into(), endpoint.selects_database());
         let server = Server {
             address,
