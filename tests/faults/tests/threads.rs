@@ -120,3 +120,8 @@ fn a_waiter_does_not_overtake_the_subscription_of_its_connection() {
 fn readers_notice_within_a_heartbeat_that_a_writer_has_given_up() {
     passes(Redis, 6773, 6773);
 }
+
+#[test]
+fn a_drain_releases_a_key_that_was_handed_to_a_departed_nominee() {
+    race_is_absent(Redis, 5327, 5327);
+}

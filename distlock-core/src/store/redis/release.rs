@@ -152,13 +152,18 @@ impl KeyOp {
         if let Some(Nominee { owner: next, entry, sent, channel }) = &nominee {
             match &ended {
                 Ok(Some((QueueStatus::Granted, granted))) => {
-                    self.waiters().on_hand_over(
+                    let is_unwanted = self.waiters().on_hand_over(
                         &channel.name,
                         || self.key.clone(),
                         next,
                         granted,
                         Some(*sent),
                     );
+                    // On another thread, the nominee's own release may have overtaken this grant. A shutdown does not
+                    // wait for the task that releases unwanted keys, which still covers a failure here.
+                    if is_unwanted {
+                        let _ = pinned(|| self.release_by_queue((OwnerArg(*next), ""))).await;
+                    }
                 }
                 Ok(Some((QueueStatus::Queued | QueueStatus::Requeued, _))) => {
                     self.waiters().on_queued(next, entry, *sent);

@@ -371,6 +371,8 @@ impl Waiters {
     ///
     /// The lease is timed from `left_at` if a holder in this process released the key at that moment, and
     /// otherwise from [`Waiter::lease_start`]. If neither is known, the owner sends a new request instead.
+    ///
+    /// Returns whether the owner has given up, so that the key is unwanted and may be released at once.
     pub(super) fn on_hand_over(
         &self,
         channel: &str,
@@ -378,7 +380,7 @@ impl Waiters {
         owner: &OwnerToken,
         granted: &Acquired,
         left_at: Option<Moment>,
-    ) {
+    ) -> bool {
         let mut known = self.known.lock();
         let Some(waiter) = known.get_mut(owner) else {
             drop(known);
@@ -386,10 +388,11 @@ impl Waiters {
                 Some(()) => Repeat::AfterOwnRelease,
                 None => Repeat::UntilConfirmed,
             };
-            return self.release_unwanted(key(), owner, repeat);
+            self.release_unwanted(key(), owner, repeat);
+            return repeat == Repeat::UntilConfirmed;
         };
         if let State::Holding = waiter.state {
-            return;
+            return false;
         }
         // A hand-over from another connection may predate the latest reply, so it is not accepted. Compare
         // the channel under the same lock that reads `lease_start`, because another thread can set that at
@@ -400,6 +403,7 @@ impl Waiters {
                 State::HandedOver(HandOver { fence, permit, left_at, ..HandOver::new(since, waiter.ttl) });
         }
         waiter.wake.notify_one();
+        false
     }
 
     /// Handles a pub/sub message, which is either a wake-up or a hand-over.
