@@ -300,3 +300,24 @@ async fn permits_that_no_server_could_give_are_a_wrong_command_line() {
         assert_eq!(refused.status, 64, "{}", refused.stderr);
     }
 }
+
+#[tokio::test]
+async fn a_job_is_recorded_after_the_server_has_briefly_rejected_the_login() {
+    let server = RedisServer::start();
+    server.command::<()>(&["ACL", "SETUSER", "app", "on", ">app", "~*", "&*", "+@all"]).await;
+    let url = server.url_with_long_timeouts().replacen("://", "://app:app@", 1);
+    let arguments = ["run", "job", "--once", "1h", "--ttl", "1h", "--", "sh", "-c", "echo ready; cat"];
+    let mut running = Running::start(distlock_at(&url, &arguments).stdin(Stdio::piped())).await;
+    server.command::<()>(&["ACL", "SETUSER", "app", "off"]).await;
+    server.close_connections().await;
+    let logins = server.calls(&["hello"]).await;
+    drop(running.child.stdin.take());
+    eventually(SOON, async || server.calls(&["hello"]).await > logins + 3).await;
+    server.command::<()>(&["ACL", "SETUSER", "app", "on"]).await;
+    let (status, messages) = running.exited().await;
+    assert_eq!(status, 0, "{messages}");
+
+    let repeated = outcome(&mut distlock_at(&url, &arguments)).await;
+    assert_eq!(repeated.stdout, "", "the job ran twice");
+    assert!(repeated.stderr.contains("already completed"), "{}", repeated.stderr);
+}

@@ -36,6 +36,7 @@ mod own_clients;
 mod proxies;
 mod proxy_outages;
 mod refusals;
+mod rejected_logins;
 mod reply_proxy;
 mod resp3_fallback;
 mod restarts;
@@ -118,6 +119,15 @@ async fn key_is_handed_over(server: &RedisServer, one: &LockManager, other: &Loc
     assert!(server.has("lock:k").await);
     next.release().await.unwrap();
     assert!(!server.has("lock:k").await);
+}
+
+/// Starts a replica, and waits until it has the server's data.
+async fn replica_of(server: &RedisServer) -> RedisServer {
+    server.command::<()>(&["CONFIG", "SET", "repl-diskless-sync-delay", "0"]).await;
+    let replica = RedisServer::start_with(&["--replicaof", "127.0.0.1", &server.port().to_string()]);
+    server.command::<()>(&["SET", "copied", "yes"]).await;
+    eventually(SOON, || replica.has("copied")).await;
+    replica
 }
 
 /// Returns how many of the server's clients have these letters in their flags.

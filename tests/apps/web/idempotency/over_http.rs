@@ -124,3 +124,30 @@ async fn a_record_costs_the_server_about_the_size_of_its_response() {
         assert!((length..=at_most).contains(&bytes), "{bytes}");
     }
 }
+
+#[tokio::test]
+async fn a_response_is_recorded_after_the_server_has_briefly_rejected_the_login() {
+    let server = Arc::new(RedisServer::start());
+    server.command::<()>(&["ACL", "SETUSER", "app", "on", ">app", "~*", "&*", "+@all"]).await;
+    let url = server.url_with_long_timeouts().replacen("://", "://app:app@", 1);
+    let (locks, rejecting) = (LockManager::connect(url).await.unwrap(), Arc::clone(&server));
+    let app = App::new(layer_on(&locks), move |run, _| {
+        let server = Arc::clone(&rejecting);
+        async move {
+            if run == 1 {
+                server.command::<()>(&["ACL", "SETUSER", "app", "off"]).await;
+                server.close_connections().await;
+            }
+            run.to_string()
+        }
+    });
+    let (address, logins) = (serve(&app).await, server.calls(&["hello"]).await);
+    let first = begin(address, 0).await;
+    eventually(SOON, async || server.calls(&["hello"]).await > logins + 3).await;
+    server.command::<()>(&["ACL", "SETUSER", "app", "on"]).await;
+    let first = response(first).await;
+    assert!(first.starts_with("HTTP/1.1 200"), "{first}");
+    let retry = response(begin(address, 0).await).await;
+    assert!(retry.contains("idempotent-replayed: true"), "{retry}");
+    assert_eq!(app.runs(), 1);
+}
