@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicU32, Ordering::SeqCst},
 };
 
-use distlock::LockManager;
+use distlock::{LockManager, StoreErrorKind};
 use futures_util::stream::{BoxStream, repeat_with};
 use redis::{BasicAuth, RedisResult, StreamingCredentialsProvider};
 use test_support::{RedisServer, eventually};
@@ -15,7 +15,7 @@ use super::{
     SOON, connections,
     contention::{Contention, Kind},
     credentials::{Rotating, add_user},
-    reply_proxy,
+    fault, replica_of, reply_proxy,
     warnings::Warnings,
     works,
 };
@@ -109,10 +109,8 @@ async fn connections_survive_rotations_on_a_server_that_drops_the_error_of_a_lat
 
 #[tokio::test]
 async fn connections_survive_rotations_with_replicas() {
-    let server = RedisServer::start_with(&["--repl-diskless-sync-delay", "0"]);
-    let replica = RedisServer::start_with(&["--replicaof", "127.0.0.1", &server.port().to_string()]);
-    server.command::<()>(&["SET", "copied", "yes"]).await;
-    eventually(SOON, || replica.has("copied")).await;
+    let server = RedisServer::start();
+    let _replica = replica_of(&server).await;
     connections_survive_rotations(&format!("{}?replicas=1", server.url()), &[&server]).await;
 }
 
@@ -181,4 +179,32 @@ async fn a_provider_that_is_always_ready_rotates_too() {
     let _locks = builder.connect().await.unwrap();
     users.send_replace("second");
     eventually(SOON, async || connections(&server, "second", true).await.len() == 1).await;
+}
+
+/// Counts its subscriptions, each of which can cost a real provider a token.
+struct Counting(Rotating, Arc<AtomicU32>);
+
+impl StreamingCredentialsProvider for Counting {
+    fn subscribe(&self) -> BoxStream<'static, RedisResult<BasicAuth>> {
+        self.1.fetch_add(1, SeqCst);
+        self.0.subscribe()
+    }
+}
+
+#[tokio::test]
+async fn a_server_that_is_down_costs_the_provider_no_subscription() {
+    let (mut server, users) = (RedisServer::start(), watch::Sender::new("first"));
+    server.stop();
+    let subscriptions = Arc::new(AtomicU32::new(0));
+    let provider = Counting(Rotating(users.subscribe()), Arc::clone(&subscriptions));
+    let locks = long_timeouts::builder().url(server.url()).credentials(provider).build().unwrap();
+    for _ in 0..10 {
+        assert_eq!(fault(&locks).await, StoreErrorKind::Unreachable);
+    }
+    assert_eq!(subscriptions.load(SeqCst), 0);
+
+    server.start_again();
+    add_user(&server, "first").await;
+    works(&locks).await;
+    assert_ne!(subscriptions.load(SeqCst), 0);
 }
