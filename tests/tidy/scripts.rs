@@ -10,13 +10,15 @@ use crate::{files, none};
 const WITH_KEYS: &str =
     " DEL GET HDEL HGET HMGET HSET PEXPIRE PTTL SET ZADD ZCARD ZCOUNT ZRANGE ZRANK ZREM ZSCORE ";
 const WITHOUT_KEYS: &str = " PUBLISH PUBSUB TIME ";
+/// The other parts of the Lua API that the scripts may use.
+const NOT_COMMANDS: [&str; 3] = ["redis.sha1hex(", "redis.set_repl(", "redis.REPL_NONE"];
 
 /// What is wrong with the uses of commands and keys in a line.
 fn faults(line: &str) -> Vec<String> {
     let mut found = Vec::new();
     for (at, _) in line.match_indices("redis").chain(line.match_indices("server.")) {
         let rest = &line[at..];
-        if rest.starts_with("redis.sha1hex(") {
+        if NOT_COMMANDS.iter().any(|name| rest.starts_with(name)) {
             continue;
         }
         let call = ["redis.call('", "redis.pcall('"].iter().find_map(|call| rest.strip_prefix(call));

@@ -15,7 +15,7 @@ use super::{
     acl::add_user_of_the_manual,
     connections,
     contention::{Contention, Kind},
-    key_is_handed_over, reply_proxy,
+    key_is_handed_over, replica_of, reply_proxy,
     warnings::Warnings,
 };
 use crate::long_timeouts;
@@ -103,4 +103,21 @@ async fn a_server_with_default_settings_keeps_its_wait_queues_after_one_check_pe
     key_is_handed_over(&server, &managers[1], &managers[0]).await;
     assert_eq!(server.calls(&["subscribe"]).await, 2);
     assert_eq!(log.take(), [""; 0]);
+}
+
+/// After a failover, every waiting connection sends the check at once, while the replicas depend on the backlog.
+#[tokio::test]
+async fn the_long_message_of_the_check_is_not_replicated() {
+    let server = RedisServer::start();
+    let _replica = replica_of(&server).await;
+    let [one, other] = connect_twice(&server, &server.url()).await;
+    let replicated_bytes = async || -> u64 {
+        let info: String = server.command(&["INFO", "replication"]).await;
+        info.lines().find_map(|line| line.strip_prefix("master_repl_offset:")).unwrap().parse().unwrap()
+    };
+    let before = replicated_bytes().await;
+    key_is_handed_over(&server, &one, &other).await;
+    let bytes = replicated_bytes().await - before;
+    // The message alone has over 8 kB.
+    assert!((1..8000).contains(&bytes), "{bytes} bytes");
 }
