@@ -6,7 +6,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use distlock::{LockError, LockGuard, LockManager};
+use distlock::{Acquired, Enqueue, Key, LockError, LockGuard, LockManager, OwnerToken, Store};
+use futures_util::FutureExt;
 use test_support::{RedisServer, eventually};
 use tokio::{
     runtime::{Builder, Runtime},
@@ -125,6 +126,41 @@ fn a_hand_over_that_another_runtime_is_told_of_ends_no_lease() {
         waited.renew().await.expect("its holder has it still");
         waited.release().await.unwrap();
     });
+}
+
+/// The test drives one runtime at a time, which decides when each connection reads and writes.
+#[test]
+fn a_late_hand_over_does_not_overtake_the_release_of_a_call_that_has_changed_runtimes() {
+    let server = RedisServer::start();
+    let (old, new) = (current_thread(), current_thread());
+    // The release's head start must not elapse. A paused clock does not advance while a blocking task runs.
+    let (_keeps_clock_paused, end) = oneshot::channel::<()>();
+    old.spawn_blocking(|| end.blocking_recv());
+    old.block_on(async { tokio::time::pause() });
+    let store = long_timeouts::open(&server.url()).unwrap();
+    let (key, ttl) = (Key::new("lock", "k").unwrap(), SECOND * 600);
+    let (holder, waiter) = (OwnerToken::random(), OwnerToken::random());
+    let enqueue = Enqueue::new(tokio::time::Instant::now()).contended(true);
+    let request = async || store.acquire_or_enqueue(&key, &waiter, ttl, false, enqueue).await.unwrap();
+
+    new.block_on(store.acquire(&key, &holder, ttl, false)).unwrap();
+    old.block_on(request());
+    new.block_on(async {
+        assert!(store.release(&key, &holder).await.unwrap());
+        assert!(server.has("lock:k").await, "the key was not handed over");
+        // This connection's channel is unchecked, so a poll finds the grant.
+        let reply = request().await;
+        assert!(matches!(reply, Acquired::Granted { .. }), "{reply:?}");
+    });
+    let mut release = Box::pin(async { store.release(&key, &waiter).await });
+    new.block_on(async { assert!((&mut release).now_or_never().is_none()) });
+    old.block_on(async {
+        // The first round trip reads the hand-over, and the others would follow a release.
+        for _ in 0..3 {
+            store.inspect(&key).await.unwrap();
+        }
+    });
+    assert!(new.block_on(release).unwrap(), "the call would report a lost lock");
 }
 
 /// Takes the key `k` again and again. Returns how often. `gaps` has the time of the latest release, and the
