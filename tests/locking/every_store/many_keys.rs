@@ -2,8 +2,8 @@
 
 use std::{thread, time::Duration};
 
-use distlock::{LockError, LostReason, distributed_lock};
-use tokio::time::sleep;
+use distlock::{LockError, LockGuard, LostReason, distributed_lock};
+use tokio::{task::JoinHandle, time::sleep};
 
 use super::{LONG, SHORT_TTL, await_waiters, fixture::Fixture, holder_of};
 
@@ -39,13 +39,33 @@ async fn a_thousand_keys_are_held_together_and_lost_together(store: Fixture) {
     two.lock_all(layers(1000)).wait(LONG).run(async {}).await.unwrap();
 }
 
-on_every_store!(a_thousand_keys_cost_no_other_holder_its_lease);
+// This counts renewals instead of racing a short TTL. A renewal waits for the requests before it, such as the file store's
+// round over their shards, and a busy host can stretch those milliseconds of work to seconds.
+on_every_store!(a_thousand_keys_cost_no_other_holder_its_lease, except memory);
 async fn a_thousand_keys_cost_no_other_holder_its_lease(store: Fixture) {
-    if let Fixture::Memory(_) = store {
-        // This store does no I/O, so real time would only test whether the host stalls this thread for a TTL.
-        tokio::time::pause();
-    }
     let locks = store.manager("one").await;
+    let other = locks.lock("other").acquire().await.unwrap();
+    let (guard, renewals) = renew_during(&other, tokio::spawn(locks.lock_all(layers(1000)).acquire())).await;
+    // The keys are requested in 16 groups, and a renewal can get between any two.
+    assert!(renewals >= 4, "only {renewals} renewals got through");
+    let (released, _) = renew_during(&other, tokio::spawn(guard.unwrap().release())).await;
+    released.unwrap();
+    other.release().await.unwrap();
+}
+
+/// Renews a lease again and again until `task` has finished. Returns the task's output and the number of renewals.
+async fn renew_during<T>(guard: &LockGuard, task: JoinHandle<T>) -> (T, u32) {
+    let mut renewals = 0;
+    while !task.is_finished() {
+        guard.renew().await.unwrap();
+        renewals += 1;
+    }
+    (task.await.unwrap(), renewals)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_thousand_keys_cost_no_other_holder_its_background_renewals() {
+    let locks = Fixture::memory().manager("one").await;
     let other = locks.lock("other").ttl(SHORT_TTL).acquire().await.unwrap();
     // The other lease needs a renewal during these calls.
     let end = tokio::time::Instant::now() + SHORT_TTL;
