@@ -48,6 +48,7 @@ async fn a_thousand_keys_cost_no_other_holder_its_lease(store: Fixture) {
     let (guard, renewals) = renew_during(&other, tokio::spawn(locks.lock_all(layers(1000)).acquire())).await;
     // The keys are requested in 16 groups, and a renewal can get between any two.
     assert!(renewals >= 4, "only {renewals} renewals got through");
+    // The releases are sent together, so a renewal may wait for all of them, but must not fail.
     let (released, _) = renew_during(&other, tokio::spawn(guard.unwrap().release())).await;
     released.unwrap();
     other.release().await.unwrap();

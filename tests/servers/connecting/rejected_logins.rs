@@ -53,7 +53,7 @@ async fn work_is_recorded(locks: &LockManager, reject: impl Future, accept: impl
         reject.await;
         has_finished.send(()).map(|()| 1)
     });
-    let (paid, released) = tokio::join!(payment, async {
+    let (paid, released) = tokio::join!(Box::pin(payment), async {
         finished.await.unwrap();
         let released = tokio::spawn(job.release());
         assert_waiting_calls_fail(locks).await;
@@ -61,7 +61,7 @@ async fn work_is_recorded(locks: &LockManager, reject: impl Future, accept: impl
         released.await.unwrap()
     });
     assert_eq!(paid.unwrap().unwrap().value, 1);
-    let repeated = pay().run_once(async { Ok::<_, ()>(2) }).await;
+    let repeated = Box::pin(pay().run_once(async { Ok::<_, ()>(2) })).await;
     assert_eq!(repeated.unwrap().unwrap().value, 1, "the payment ran twice");
     released.unwrap();
     assert!(is_recorded(locks).await);
@@ -75,10 +75,10 @@ async fn job_returns_after_the_retry_window(locks: &LockManager, revoke: impl Fu
     assert_waiting_calls_fail(locks).await;
     let finished = Instant::now();
     let released = tokio::spawn(async move { (job.release().await, finished.elapsed()) });
-    for _ in 0..2 {
+    for seconds in [15, 10, 5] {
         assert_waiting_calls_fail(locks).await;
         time::pause();
-        time::advance(RETRY_WINDOW / 2).await;
+        time::advance(Duration::from_secs(seconds)).await;
         time::resume();
     }
     let (released, elapsed) = in_time(SOON, released).await.unwrap();

@@ -136,7 +136,7 @@ async fn a_response_is_recorded_after_the_server_has_briefly_rejected_the_login(
         async move {
             if run == 1 {
                 server.command::<()>(&["ACL", "SETUSER", "app", "off"]).await;
-                server.close_connections().await;
+                server.command::<()>(&["CLIENT", "KILL", "USER", "app"]).await;
             }
             run.to_string()
         }
