@@ -1,6 +1,9 @@
 //! Follows the manual's advice on a server that has a configuration file, and then restarts that server.
 
-use std::fs;
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
 
 use distlock::{CheckState, CheckSubject, LockError, LockManager};
 use redis::{FromRedisValue, RedisResult};
@@ -153,19 +156,67 @@ async fn the_advice_on_appendonly_keeps_the_data_that_an_edit_alone_erases() {
     assert!(!control.run::<bool>(SHOP, "EXISTS cart").await.unwrap());
 }
 
+/// Follows the first paragraph of the advice on ACLs, and returns the file that has the rule.
+async fn save_the_rule(redis: &Installation, login: &str) -> PathBuf {
+    redis.run::<()>(login, acl_command()).await.unwrap();
+    let (_, acl_file): (String, String) = redis.run(login, "CONFIG GET aclfile").await.unwrap();
+    if !acl_file.is_empty() {
+        redis.run::<()>(login, advice("ACL SAVE")).await.unwrap();
+        return acl_file.into();
+    }
+    let file = redis.directory.path().join(advice("redis.conf"));
+    fs::write(&file, fs::read_to_string(&file).unwrap() + &acl_line() + "\n").unwrap();
+    file
+}
+
+/// Follows the second paragraph.
+fn disable_the_default_user(file: &Path) {
+    let (old, rule) = (fs::read_to_string(file).unwrap(), advice("user default off"));
+    let new = match old.lines().find(|line| line.starts_with("user default ")) {
+        Some(line) => old.replace(line, rule),
+        None => format!("{old}{rule}\n"),
+    };
+    fs::write(file, new).unwrap();
+}
+
+async fn assert_locks_work_and_strangers_are_rejected(redis: &Installation, case: &str) {
+    super::works(&redis.connect(LOCKS).await).await;
+    let reply = redis.run::<bool>("", "EXISTS cart").await;
+    assert!(reply.as_ref().is_err_and(|error| error.code() == Some("NOAUTH")), "{case}: {reply:?}");
+}
+
+#[tokio::test]
+async fn a_server_restarts_after_both_paragraphs_of_the_advice_on_acls() {
+    assert!(!MANUAL.contains("CONFIG REWRITE"), "that command can stop or expose a server");
+    for password in ["requirepass shop", "aclfile ACL_FILE"] {
+        let redis = in_use(password).await;
+        disable_the_default_user(&save_the_rule(&redis, SHOP).await);
+        let redis = redis.restart(SHOP, "").await;
+        assert_locks_work_and_strangers_are_rejected(&redis, password).await;
+        assert!(redis.run::<()>(SHOP, "PING").await.is_err(), "{password}: the default user is still on");
+    }
+}
+
+#[tokio::test]
+async fn the_advice_on_acls_allows_an_included_user_and_a_later_password() {
+    let directory = TempDir::new();
+    let included = directory.path().join("users.conf");
+    fs::write(&included, "user admin on >admin +@all\n").unwrap();
+    let redis = Installation::start(directory, &format!("include \"{}\"", included.display()));
+    save_the_rule(&redis, "").await;
+    let redis = redis.restart("", "requirepass shop").await;
+    assert_locks_work_and_strangers_are_rejected(&redis, "a later password").await;
+    redis.run::<()>("admin:admin", "PING").await.unwrap();
+}
+
 #[tokio::test]
 async fn the_advice_on_acls_keeps_the_password_that_a_new_acl_file_switches_off() {
-    for (password, save) in [("requirepass shop", "CONFIG REWRITE"), ("aclfile ACL_FILE", "ACL SAVE")] {
-        let mut redis = in_use(password).await;
-        // A rule that is in a file twice would keep the server from starting.
-        for _ in 0..2 {
-            redis.run::<()>(SHOP, acl_command()).await.unwrap();
-            redis.run::<()>(SHOP, advice(save)).await.unwrap();
-            redis = redis.restart(SHOP, "").await;
-        }
-        super::works(&redis.connect(LOCKS).await).await;
-        assert!(redis.run::<bool>(SHOP, "EXISTS cart").await.unwrap(), "{save}");
-        assert_eq!(redis.run::<()>("", "EXISTS cart").await.unwrap_err().code(), Some("NOAUTH"), "{save}");
+    for password in ["requirepass shop", "aclfile ACL_FILE"] {
+        let redis = in_use(password).await;
+        save_the_rule(&redis, SHOP).await;
+        let redis = redis.restart(SHOP, "").await;
+        assert_locks_work_and_strangers_are_rejected(&redis, password).await;
+        assert!(redis.run::<bool>(SHOP, "EXISTS cart").await.unwrap(), "{password}");
     }
 
     let control = in_use("requirepass shop").await;
