@@ -163,13 +163,6 @@ async fn spawn_candidate(url: &str) -> JoinHandle<Result<(), LockError>> {
     tokio::spawn(locks.lock("scheduler").ttl(SECOND).lead(|_| pending()))
 }
 
-/// Returns how many error replies with this code the server has sent.
-async fn error_replies(server: &RedisServer, code: &str) -> u32 {
-    let stats: String = server.command(&["INFO", "errorstats"]).await;
-    let count = stats.lines().find_map(|line| line.strip_prefix(&format!("errorstat_{code}:count=")));
-    count.map_or(0, |count| count.parse().unwrap())
-}
-
 /// One candidate becomes the leader afterwards. The other one must report the recovery too.
 #[test]
 fn each_candidate_logs_once_that_the_server_rejects_writes_and_once_that_it_has_recovered() {
@@ -180,7 +173,7 @@ fn each_candidate_logs_once_that_the_server_rejects_writes_and_once_that_it_has_
             server.command::<()>(&["CONFIG", "SET", setting, "1"]).await;
             let _candidates = [spawn_candidate(&server.url()).await, spawn_candidate(&server.url()).await];
             // Enough attempts to outlast the TTL, after which a candidate starts a new call.
-            eventually(EVENTUALLY, async || error_replies(&server, code).await >= 60).await;
+            eventually(EVENTUALLY, async || server.errors(code).await >= 60).await;
             let failing = recorder.events(FAILING);
             assert_eq!(failing.len(), 2, "{failing:?}");
             assert!(failing.iter().all(|event| event.level == Level::WARN), "{failing:?}");

@@ -107,13 +107,6 @@ async fn a_full_server_is_waited_for_and_not_taken_for_a_wrong_password() {
     }
 }
 
-/// How often the server has refused a password.
-async fn refused_logins(server: &RedisServer) -> u32 {
-    let stats: String = server.command(&["INFO", "errorstats"]).await;
-    let count = stats.lines().find_map(|line| line.strip_prefix("errorstat_WRONGPASS:count="));
-    count.map_or(0, |count| count.trim().parse().unwrap())
-}
-
 /// The user is switched off for a moment, as by a tool that replaces its password.
 #[tokio::test]
 async fn a_release_goes_on_after_a_refusal() {
@@ -127,8 +120,8 @@ async fn a_release_goes_on_after_a_refusal() {
     let error = guard.release().await.unwrap_err();
     assert!(error.to_string().contains("rejected the username or password"), "{error}");
     // Once in the background at the least.
-    let told = refused_logins(&server).await;
-    eventually(SOON, async || refused_logins(&server).await > told + 2).await;
+    let told = server.errors("WRONGPASS").await;
+    eventually(SOON, async || server.errors("WRONGPASS").await > told + 2).await;
     server.command::<()>(&["ACL", "SETUSER", "app", "on"]).await;
     eventually(SOON, async || !server.has("lock:k").await).await;
     assert_eq!(locks.failed_releases(), 0);

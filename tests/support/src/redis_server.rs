@@ -448,6 +448,13 @@ impl RedisServer {
         };
         stats.lines().filter_map(calls).sum()
     }
+
+    /// Returns how often the server has replied with this error code.
+    pub async fn errors(&self, code: &str) -> u64 {
+        let stats: String = self.command(&["INFO", "errorstats"]).await;
+        let prefix = format!("errorstat_{code}:count=");
+        stats.lines().find_map(|line| line.strip_prefix(&prefix)?.parse().ok()).unwrap_or(0)
+    }
 }
 
 impl Drop for RedisServer {
