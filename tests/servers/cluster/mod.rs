@@ -3,7 +3,7 @@
 
 use std::{sync::LazyLock, time::Duration};
 
-use distlock::{ClusterStore, Key, LockManager};
+use distlock::{ClusterStore, Key, LockError, LockGuard, LockManager};
 use test_support::{RedisCluster, eventually};
 
 use crate::long_timeouts;
@@ -16,12 +16,15 @@ mod kinds;
 mod load;
 mod migration;
 mod refusals;
+mod rejecting_nodes;
 mod resource;
 mod setup;
+mod supplied_connections;
 
 /// Shorter than the default TTL, so that an expiry cannot pass for a release.
 const SOON: Duration = Duration::from_secs(20);
 const MINUTE: Duration = Duration::from_secs(60);
+const HOUR: Duration = Duration::from_secs(3600);
 /// A waiter that nobody tells anything asks again after this long at the latest.
 const NEXT_CHECK: Duration = Duration::from_millis(1200);
 
@@ -49,6 +52,31 @@ async fn own() -> RedisCluster {
 /// Three primaries with a replica each.
 async fn with_replicas() -> RedisCluster {
     tokio::task::spawn_blocking(RedisCluster::start_with_replicas).await.unwrap()
+}
+
+/// The positions of the first primary and its replica among the servers.
+const PRIMARY: usize = 0;
+const REPLICA: usize = 3;
+
+/// Three primaries with a replica each, which only fail over on request. Every node's slot map lists [`REPLICA`].
+async fn stable_with_replicas() -> RedisCluster {
+    let settings = [NO_FAILURE_DETECTION, ["--repl-diskless-sync-delay", "0"]].concat();
+    let cluster =
+        tokio::task::spawn_blocking(move || RedisCluster::start_with(&settings, true)).await.unwrap();
+    // A replica is only listed once it has replicated a write.
+    let key = format!("lock:{}", cluster.name_at("first-write-", PRIMARY).await);
+    cluster.servers()[PRIMARY].command::<()>(&["SET", &key, "1"]).await;
+    let id = cluster.id_of(REPLICA).await;
+    for server in cluster.servers() {
+        let slots = || server.command::<redis::Value>(&["CLUSTER", "SLOTS"]);
+        eventually(MINUTE, async || format!("{:?}", slots().await).contains(&id)).await;
+    }
+    cluster
+}
+
+#[track_caller]
+fn assert_already_done(result: &Result<LockGuard, LockError>) {
+    assert!(matches!(result, Err(LockError::AlreadyDone { .. })), "{result:?}");
 }
 
 fn store_of(cluster: &RedisCluster) -> ClusterStore {
