@@ -1,9 +1,6 @@
 //! Follows the manual's advice on a server that has a configuration file, and then restarts that server.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+use std::fs;
 
 use distlock::{CheckState, CheckSubject, LockError, LockManager};
 use redis::{FromRedisValue, RedisResult};
@@ -13,8 +10,8 @@ use super::SOON;
 use crate::long_timeouts;
 
 const MANUAL: &str = include_str!("../../../docs/redis.md");
-/// The user name and password in the manual's ACL rule.
-const LOCKS: &str = "locks:secret";
+/// The user of the manual's ACL rule, and the password that replaces the manual's.
+const LOCKS: &str = "locks:replaced";
 
 /// Returns the manual's first inline code that starts with these words.
 fn advice(start: &str) -> &'static str {
@@ -24,12 +21,21 @@ fn advice(start: &str) -> &'static str {
         .unwrap_or_else(|| panic!("the manual lacks `{start}`"))
 }
 
-fn acl_command() -> &'static str {
-    MANUAL.lines().find(|line| line.starts_with("ACL SETUSER locks")).unwrap()
+fn acl_command() -> String {
+    MANUAL
+        .lines()
+        .find(|line| line.starts_with("ACL SETUSER locks"))
+        .unwrap()
+        .replace(advice("secret"), "replaced")
 }
 
 fn acl_line() -> String {
-    acl_command().replace("ACL SETUSER", "user")
+    as_line(&acl_command())
+}
+
+/// Converts an `ACL SETUSER` command to a line of `redis.conf`.
+fn as_line(command: &str) -> String {
+    command.replace("ACL SETUSER", "user")
 }
 
 struct Installation {
@@ -93,14 +99,17 @@ async fn survive_a_restart_with(default_user: &str) -> [bool; 3] {
 
 #[tokio::test]
 async fn locks_survive_a_restart_if_a_disabled_default_user_keeps_its_rights() {
-    assert_eq!(survive_a_restart_with(advice("user default off")).await, [true; 3]);
+    assert_eq!(survive_a_restart_with(&as_line(advice("ACL SETUSER default"))).await, [true; 3]);
 }
 
 /// The control of the previous test. Sources: redis/redis#14541 and valkey-io/valkey#3983.
 #[tokio::test]
 async fn a_default_user_without_rights_loses_locks_on_the_versions_that_the_guarantees_list() {
     let (product, version) = RedisServer::version();
-    let has_bug = product == "Valkey" || ([7, 0, 0]..[8, 6, 0]).contains(&version);
+    let has_bug = match product {
+        "Valkey" => !matches!(version, [8, 1, 10..] | [9, 0, 6..]),
+        _ => ([7, 0, 0]..[8, 6, 0]).contains(&version),
+    };
     let survived = survive_a_restart_with("user default off").await;
     assert_eq!(survived, [!has_bug; 3], "update \"Known server bugs\" for {product} {version:?}");
 }
@@ -156,24 +165,18 @@ async fn the_advice_on_appendonly_keeps_the_data_that_an_edit_alone_erases() {
     assert!(!control.run::<bool>(SHOP, "EXISTS cart").await.unwrap());
 }
 
-/// Follows the first paragraph of the advice on ACLs, and returns the file that has the rule.
-async fn save_the_rule(redis: &Installation, login: &str) -> PathBuf {
-    redis.run::<()>(login, acl_command()).await.unwrap();
+/// Runs an `ACL SETUSER` command, and saves its rule as the manual advises.
+async fn save_rule(redis: &Installation, login: &str, command: &str) {
+    redis.run::<()>(login, command).await.unwrap();
     let (_, acl_file): (String, String) = redis.run(login, "CONFIG GET aclfile").await.unwrap();
     if !acl_file.is_empty() {
-        redis.run::<()>(login, advice("ACL SAVE")).await.unwrap();
-        return acl_file.into();
+        return redis.run(login, advice("ACL SAVE")).await.unwrap();
     }
     let file = redis.directory.path().join(advice("redis.conf"));
-    fs::write(&file, fs::read_to_string(&file).unwrap() + &acl_line() + "\n").unwrap();
-    file
-}
-
-/// Follows the second paragraph.
-fn disable_the_default_user(file: &Path) {
-    let (old, rule) = (fs::read_to_string(file).unwrap(), advice("user default off"));
-    let new = match old.lines().find(|line| line.starts_with("user default ")) {
-        Some(line) => old.replace(line, rule),
+    let (old, rule) = (fs::read_to_string(&file).unwrap(), as_line(command));
+    let is_same_user = |line: &&str| line.split(' ').take(2).eq(rule.split(' ').take(2));
+    let new = match old.lines().find(is_same_user) {
+        Some(line) => old.replace(line, &rule),
         None => format!("{old}{rule}\n"),
     };
     fs::write(file, new).unwrap();
@@ -187,13 +190,24 @@ async fn assert_locks_work_and_strangers_are_rejected(redis: &Installation, case
 
 #[tokio::test]
 async fn a_server_restarts_after_both_paragraphs_of_the_advice_on_acls() {
+    const OWN_USER: &str = "shop:own";
     assert!(!MANUAL.contains("CONFIG REWRITE"), "that command can stop or expose a server");
-    for password in ["requirepass shop", "aclfile ACL_FILE"] {
-        let redis = in_use(password).await;
-        disable_the_default_user(&save_the_rule(&redis, SHOP).await);
-        let redis = redis.restart(SHOP, "").await;
-        assert_locks_work_and_strangers_are_rejected(&redis, password).await;
-        assert!(redis.run::<()>(SHOP, "PING").await.is_err(), "{password}: the default user is still on");
+    for password in ["requirepass shop", "user default on >shop ~* &* +@all", "aclfile ACL_FILE"] {
+        for has_sentinel in [false, true] {
+            let case = format!("{password}, Sentinel: {has_sentinel}");
+            let redis = in_use(password).await;
+            save_rule(&redis, SHOP, &acl_command()).await;
+            save_rule(&redis, SHOP, "ACL SETUSER shop on >own ~* &* +@all").await;
+            save_rule(&redis, OWN_USER, advice("ACL SETUSER default")).await;
+            if has_sentinel {
+                // Sentinel sends this in each failover, which replaces the file's users with those in memory.
+                redis.run::<()>(OWN_USER, "CONFIG REWRITE").await.unwrap();
+            }
+            let redis = redis.restart(OWN_USER, "").await;
+            assert_locks_work_and_strangers_are_rejected(&redis, &case).await;
+            assert!(redis.run::<bool>(OWN_USER, "EXISTS cart").await.unwrap(), "{case}");
+            assert!(redis.run::<()>(SHOP, "PING").await.is_err(), "{case}: the default user is still on");
+        }
     }
 }
 
@@ -203,7 +217,7 @@ async fn the_advice_on_acls_allows_an_included_user_and_a_later_password() {
     let included = directory.path().join("users.conf");
     fs::write(&included, "user admin on >admin +@all\n").unwrap();
     let redis = Installation::start(directory, &format!("include \"{}\"", included.display()));
-    save_the_rule(&redis, "").await;
+    save_rule(&redis, "", &acl_command()).await;
     let redis = redis.restart("", "requirepass shop").await;
     assert_locks_work_and_strangers_are_rejected(&redis, "a later password").await;
     redis.run::<()>("admin:admin", "PING").await.unwrap();
@@ -213,7 +227,7 @@ async fn the_advice_on_acls_allows_an_included_user_and_a_later_password() {
 async fn the_advice_on_acls_keeps_the_password_that_a_new_acl_file_switches_off() {
     for password in ["requirepass shop", "aclfile ACL_FILE"] {
         let redis = in_use(password).await;
-        save_the_rule(&redis, SHOP).await;
+        save_rule(&redis, SHOP, &acl_command()).await;
         let redis = redis.restart(SHOP, "").await;
         assert_locks_work_and_strangers_are_rejected(&redis, password).await;
         assert!(redis.run::<bool>(SHOP, "EXISTS cart").await.unwrap(), "{password}");
