@@ -41,8 +41,11 @@ impl LockManager {
 impl LockManagerBuilder {
     /// Connects with the settings of an existing redis-rs 1.x client.
     ///
-    /// The manager opens its own connections, including those for waiting, and applies this builder's
-    /// timeouts to them.
+    /// Prefer a [`url`](Self::url). With a client, the manager also opens its own connections, and applies this
+    /// builder's timeouts to them.
+    ///
+    /// Do not pass a client from a `SentinelClient`. It stays on the old primary after a failover, so two calls can
+    /// hold one lock. Use a `redis-sentinel://` URL instead.
     ///
     /// # Examples
     /// ```no_run
@@ -65,14 +68,22 @@ impl LockManagerBuilder {
     /// Uses an existing redis-rs 1.x connection: a `ConnectionManager`, a `MultiplexedConnection` or a
     /// `ClusterConnection`.
     ///
-    /// On first use, distlock checks that the server is supported, as it does for a URL. A custom connection
-    /// has some limitations, which you can avoid by passing a [`client`](Self::client) instead:
+    /// Prefer a [`url`](Self::url) or a [`client`](Self::client). A supplied connection must follow these rules, or two
+    /// calls can hold one lock and `once` can repeat work:
+    ///
+    /// - It must not come from a `SentinelClient`, because it would stay on the old primary after a failover.
+    /// - Nothing may block it or change its state, as a subscription or `SELECT` does, even through a clone.
+    /// - If it reads from replicas or a cache, the server must allow scripts.
+    /// - It must not have its own credentials provider, because a rejected `AUTH` can admit a second holder.
+    ///
+    /// "Using an existing client" in `distlock::guide::redis` has the details. On first use, distlock checks that the
+    /// server is supported, as it does for a URL. These limitations apply too:
     ///
     /// - You are responsible for timeouts, for reconnecting, and for keeping the connection's runtime alive.
     ///   Prefer `redis::aio::ConnectionManager`, from the `connection-manager` feature of redis-rs, because a
-    ///   plain `MultiplexedConnection` does not reconnect.
+    ///   plain `MultiplexedConnection` does not reconnect. Even a `ConnectionManager` can stay broken after a
+    ///   failover or a rejected login.
     /// - Waiters poll for the lock, because distlock cannot use the connection for pub/sub.
-    /// - The connection must not have its own credentials provider, because a rejected `AUTH` can admit a second holder.
     /// - You should create the connection with `TcpSettings::set_nodelay(true)`. Otherwise a command can be
     ///   delayed by up to a round trip, until the previous command is acknowledged.
     ///
