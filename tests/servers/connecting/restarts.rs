@@ -107,7 +107,7 @@ async fn locks_survive_a_restart_if_a_disabled_default_user_keeps_its_rights() {
 async fn a_default_user_without_rights_loses_locks_on_the_versions_that_the_guarantees_list() {
     let (product, version) = RedisServer::version();
     let has_bug = match product {
-        "Valkey" => !matches!(version, [8, 1, 10..] | [9, 0, 6..]),
+        "Valkey" => !matches!(version, [8, 1, (10..)] | [9, 0, (6..)]),
         _ => ([7, 0, 0]..[8, 6, 0]).contains(&version),
     };
     let survived = survive_a_restart_with("user default off").await;
