@@ -10,6 +10,8 @@ use super::{HOUR, MINUTE, PRIMARY, REPLICA, SOON, assert_already_done, own, stab
 use crate::long_timeouts;
 
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
+/// A rejected lookup logs in a second time, to get the server's reason.
+const LOGINS_PER_LOOKUP: u64 = 2;
 
 /// Returns a manager of the user `app` that has the slot map, and a lock key on [`PRIMARY`].
 ///
@@ -83,8 +85,7 @@ async fn a_revoked_login_costs_the_other_nodes_one_lookup_in_five_seconds() {
         server.command::<()>(&["ACL", "SETUSER", "app", "off"]).await;
     }
     let logins_at = |at: usize| cluster.servers()[at].errors("WRONGPASS");
-    // A rejected lookup logs in a second time, to get the server's reason.
-    let lookups = async || (logins_at(1).await + logins_at(2).await) / 2;
+    let lookups = async || (logins_at(1).await + logins_at(2).await) / LOGINS_PER_LOOKUP;
     let started = Instant::now();
     for round in 1..=3 {
         for _ in 0..20 {
