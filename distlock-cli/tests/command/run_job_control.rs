@@ -133,7 +133,8 @@ async fn max_hold_ends_a_suspended_job_and_frees_its_key() {
     scene.started("b").await;
     terminal.suspend().await;
     scene.assert_freed("suspended").await;
-    terminal.enter("kill -CONT %1; wait -f %1; echo status $?", "status 74").await;
+    // The shell's own report has the status. bash 5.3 can remove the job before a `wait` on the same line starts.
+    terminal.enter("kill -CONT %1", "Exit 74").await;
 }
 
 #[tokio::test]
