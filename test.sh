@@ -44,6 +44,9 @@ with_servers=(--test apps --test locking --test servers)
 # Packages of conda-forge. `versions` runs a selection on the older ones, and the default suite on any other.
 older_versions=(redis-server=6.2.6 redis-server=7.2.11 redis-server=7.4.7 valkey-server=9.0.3 postgresql=13.23)
 newest_versions=(redis-server=8.8.0 valkey-server=9.1.0 postgresql=18.6)
+# The packages on which we have seen the bugs that some tests require. Any other build may have a backported fix.
+with_restart_bugs=(redis-server=7.2.11 redis-server=7.4.7 valkey-server=9.0.3 valkey-server=9.1.0)
+with_torn_messages=(valkey-server=9.0.3 valkey-server=9.1.0)
 
 # Runs a command, and prints how long it took.
 step() {
@@ -56,6 +59,10 @@ source tests/scripts/programs.sh
 source tests/scripts/runner.sh
 source tests/scripts/long.sh
 
+# is_pinned_to NAMES..
+# Returns whether `versions` is testing one of these packages.
+is_pinned_to() { [ "$mode" = versions ] && [[ " $* " = *" $pinned "* ]]; }
+
 # Starts a report with the requirements that this machine lacks. `all` only skips tests for a server's version.
 start_report_here() {
     set --
@@ -67,7 +74,8 @@ start_report_here() {
     has_redis 7 0 || set -- "$@" "Redis 7"
     # Valkey went from 8.1 to 9.0.
     has_redis 8 4 || set -- "$@" "Redis 8.4 or Valkey 9"
-    has_valkey_that_tears_messages || set -- "$@" "Valkey 9 before 9.0.6 or 9.1.2"
+    is_pinned_to "${with_restart_bugs[@]}" || set -- "$@" "a pinned server with restart bugs"
+    is_pinned_to "${with_torn_messages[@]}" || set -- "$@" "a pinned Valkey that tears messages"
     has_postgres 17 || set -- "$@" "PostgreSQL 17"
     start_report "$@"
 }
@@ -151,7 +159,7 @@ run_with_servers() {
 
 # on_version NAME
 on_version() {
-    local programs status=0 selection
+    local pinned=$1 programs status=0 selection
     programs=$(prefix_of "$1")/bin
     if [[ $1 = postgresql* ]]; then
         local -x DISTLOCK_TEST_POSTGRES=$programs
@@ -162,7 +170,7 @@ on_version() {
         local -x DISTLOCK_TEST_SERVER=$programs/${1%%=*}
         selection=(store_contract:: waiting:: lease:: connecting:: cluster:: sentinel:: read_write:: --skip postgres)
     fi
-    if [[ " ${older_versions[*]} " = *" $1 "* ]]; then
+    if is_pinned_to "${older_versions[@]}"; then
         run_with_servers "${selection[@]}" || status=1
     else
         suite || status=1

@@ -101,11 +101,6 @@ has_redis() {
         ((BASH_REMATCH[1] * 100 + BASH_REMATCH[2] >= $1 * 100 + $2))
 }
 
-# Source: valkey-io/valkey#4231.
-has_valkey_that_tears_messages() {
-    [[ $("${DISTLOCK_TEST_SERVER:-redis-server}" --version) =~ ^Valkey.*\ v=9\.(0\.[0-5]|1\.[01])\  ]]
-}
-
 # has_postgres MAJOR
 # Like `has_redis`, for PostgreSQL. The tests prefer Debian's newest version to the one in PATH.
 has_postgres() {

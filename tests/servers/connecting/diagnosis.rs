@@ -84,7 +84,7 @@ async fn a_server_that_grants_without_its_replicas_is_warned_of() {
     })
     .await;
     let texts = warnings(&primary).await;
-    assert_eq!(texts.len(), usize::from(RedisServer::version().1 < [6, 2, 7]), "{texts:?}");
+    assert_eq!(texts.len(), usize::from(RedisServer::version() < [6, 2, 7]), "{texts:?}");
 }
 
 #[tokio::test]

@@ -104,14 +104,9 @@ async fn locks_survive_a_restart_if_a_disabled_default_user_keeps_its_rights() {
 
 /// The control of the previous test. Sources: redis/redis#14541 and valkey-io/valkey#3983.
 #[tokio::test]
+#[ignore = "needs a pinned server with restart bugs; `./test.sh versions` runs it"]
 async fn a_default_user_without_rights_loses_locks_on_the_versions_that_the_guarantees_list() {
-    let (product, version) = RedisServer::version();
-    let has_bug = match product {
-        "Valkey" => !matches!(version, [8, 1, (10..)] | [9, 0, (6..)]),
-        _ => ([7, 0, 0]..[8, 6, 0]).contains(&version),
-    };
-    let survived = survive_a_restart_with("user default off").await;
-    assert_eq!(survived, [!has_bug; 3], "update \"Known server bugs\" for {product} {version:?}");
+    assert_eq!(survive_a_restart_with("user default off").await, [false; 3]);
 }
 
 #[tokio::test]
@@ -141,7 +136,7 @@ async fn in_use(password: &str) -> Installation {
 }
 
 #[tokio::test]
-async fn the_advice_on_appendonly_keeps_the_data_that_an_edit_alone_erases() {
+async fn the_advice_on_appendonly_keeps_the_data() {
     let redis = in_use("requirepass shop").await;
     let diagnosis = redis.connect(SHOP).await.diagnose().await;
     let finding = &diagnosis.servers[0].check(CheckSubject::Persistence).unwrap().finding;
@@ -159,9 +154,13 @@ async fn the_advice_on_appendonly_keeps_the_data_that_an_edit_alone_erases() {
     let redis = redis.restart(SHOP, setting).await;
     assert!(redis.run::<bool>(SHOP, "EXISTS cart").await.unwrap());
     assert_eq!(redis.connect(SHOP).await.diagnose().await.worst(), Some(CheckState::Ok));
+}
 
-    // Source: redis/redis#12484.
-    let control = in_use("requirepass shop").await.restart(SHOP, setting).await;
+/// The control of the previous test. Source: redis/redis#12484.
+#[tokio::test]
+#[ignore = "needs a pinned server with restart bugs; `./test.sh versions` runs it"]
+async fn enabling_appendonly_only_in_the_file_erases_the_data() {
+    let control = in_use("requirepass shop").await.restart(SHOP, "appendonly yes").await;
     assert!(!control.run::<bool>(SHOP, "EXISTS cart").await.unwrap());
 }
 
@@ -224,7 +223,7 @@ async fn the_advice_on_acls_allows_an_included_user_and_a_later_password() {
 }
 
 #[tokio::test]
-async fn the_advice_on_acls_keeps_the_password_that_a_new_acl_file_switches_off() {
+async fn the_advice_on_acls_keeps_the_password() {
     for password in ["requirepass shop", "aclfile ACL_FILE"] {
         let redis = in_use(password).await;
         save_rule(&redis, SHOP, &acl_command()).await;
@@ -232,7 +231,12 @@ async fn the_advice_on_acls_keeps_the_password_that_a_new_acl_file_switches_off(
         assert_locks_work_and_strangers_are_rejected(&redis, password).await;
         assert!(redis.run::<bool>(SHOP, "EXISTS cart").await.unwrap(), "{password}");
     }
+}
 
+/// The control of the previous test.
+#[tokio::test]
+#[ignore = "needs a pinned server with restart bugs; `./test.sh versions` runs it"]
+async fn a_new_acl_file_switches_the_password_off() {
     let control = in_use("requirepass shop").await;
     let acl_file = control.directory.path().join("new.acl");
     fs::write(&acl_file, acl_line()).unwrap();

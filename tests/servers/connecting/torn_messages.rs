@@ -83,7 +83,7 @@ async fn waiters_poll_while_the_channel_and_the_text_arrive_as_replies() {
 
 /// With several threads, a call can use a shifted reply before another call has noticed the shift.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-#[ignore = "needs Valkey 9 before 9.0.6 or 9.1.2"]
+#[ignore = "needs a pinned Valkey that tears messages; `./test.sh versions` runs it"]
 async fn waiters_poll_on_a_valkey_with_eight_io_threads() {
     let server = RedisServer::start_with(&["--io-threads", "8"]);
     let remedy = server.command(&["CONFIG", "SET", "min-io-threads-avoid-copy-reply", "0"]);

@@ -72,7 +72,7 @@ fn program() -> OsString {
 /// Whether the program is Redis 7 or later, or Valkey, and knows the settings that Redis 7 brought.
 pub(crate) fn is_redis_7() -> bool {
     static ANSWER: OnceLock<bool> = OnceLock::new();
-    *ANSWER.get_or_init(|| RedisServer::version().1[0] >= 7)
+    *ANSWER.get_or_init(|| RedisServer::version()[0] >= 7)
 }
 
 impl RedisServer {
@@ -335,21 +335,20 @@ impl RedisServer {
         answer
     }
 
-    /// Returns the product, `Redis` or `Valkey`, and the version of every test server.
+    /// Returns the version of every test server.
     ///
     /// # Panics
     ///
-    /// If the program does not report them.
-    pub fn version() -> (&'static str, [u32; 3]) {
+    /// If the program does not report it.
+    pub fn version() -> [u32; 3] {
         let output = Command::new(program())
             .arg("--version")
             .output()
             .expect("redis-server, which ./test.sh installs");
         let text = String::from_utf8_lossy(&output.stdout);
-        let (product, rest) = text.split_once(" v=").expect("a version");
+        let (_, rest) = text.split_once(" v=").expect("a version");
         let mut numbers = rest.split(['.', ' ']).filter_map(|number| number.parse().ok());
-        let product = if product.starts_with("Redis") { "Redis" } else { "Valkey" };
-        (product, [(); 3].map(|()| numbers.next().expect("three numbers")))
+        [(); 3].map(|()| numbers.next().expect("three numbers"))
     }
 
     /// Returns whether the server accepts writes. One that is down does not.
