@@ -44,7 +44,7 @@ async fn a_cluster_that_cannot_be_reached_is_an_error_that_names_a_server() {
 async fn a_cluster_has_no_database_to_choose() {
     let cluster = shared().await;
     for (url, part) in [
-        (format!("{}/3", cluster.url()), "does not accept a database"),
+        (format!("{}/3", cluster.url()), "distlock only supports database 0"),
         (format!("{}?db=3", cluster.url()), "parameter `db` is not supported with `redis-cluster://`"),
         ("redis-cluster://a@b@c".to_owned(), "more than one `@`"),
     ] {

@@ -115,8 +115,8 @@ impl RedisUrl {
         let (credentials, hosts, database) = self.split_hosts()?;
         if self.scheme.kind == Kind::Cluster && !matches!(database, "" | "0") {
             return Err(LockError::config(format!(
-                "`{}://` does not accept a database number because Redis Cluster has only database 0; \
-                 remove it",
+                "`{}://` does not accept a database number because distlock only supports database 0 in a \
+                 cluster; remove the number, but first stop all processes that lock in that database",
                 self.name
             )));
         }
