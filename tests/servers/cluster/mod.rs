@@ -29,7 +29,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 const NEXT_CHECK: Duration = Duration::from_millis(1200);
 
 /// Turns off failure detection, which takes a cluster down if a primary is slow for a second.
-const NO_FAILURE_DETECTION: [&str; 2] = ["--cluster-node-timeout", "600000"];
+pub(crate) const NO_FAILURE_DETECTION: [&str; 2] = ["--cluster-node-timeout", "600000"];
 
 /// Starts three primaries that never consider each other failed.
 pub(crate) fn start_stable() -> RedisCluster {

@@ -1,4 +1,6 @@
 //! A `ClusterConnection` that the user supplies, with settings other than the defaults.
+//!
+//! The guarantees do not cover that connection. These tests keep existing programs working as they do.
 
 use std::{fmt::Debug, sync::Arc};
 

@@ -20,6 +20,7 @@ mod acl_without_scripts;
 mod bad_input;
 mod busy_script;
 mod certificates;
+mod cluster_warning;
 mod clusters;
 mod connection_strings;
 mod contention;

@@ -44,7 +44,7 @@ use crate::{
     },
 };
 
-/// A store that keeps locks on a Redis Cluster or Valkey Cluster.
+/// A store that keeps locks on a Redis Cluster or Valkey Cluster. A `redis-cluster://` URL opens this store.
 ///
 /// Each lock is stored on the primary that owns its hash slot. The store opens one connection for each
 /// primary and tokio runtime. After resharding or a failover, a lease survives if the cluster had migrated or
