@@ -67,17 +67,17 @@ impl LockManagerBuilder {
 
     /// Uses an existing redis-rs 1.x connection, such as a `ConnectionManager` or a `MultiplexedConnection`.
     ///
-    /// **On a Redis Cluster, the guarantees need a `redis-cluster://` URL.** A `ClusterConnection` can route a command
-    /// to the wrong node, which can admit two holders, or repeat or skip work. The manager accepts such a connection,
-    /// but logs a warning, and an acquire can fail while its slot is migrating.
-    ///
     /// Prefer a [`url`](Self::url) or a [`client`](Self::client). A supplied connection must follow these rules, or two
     /// calls can hold one lock and `once` can repeat work:
     ///
     /// - It must not come from a `SentinelClient`, because it would stay on the old primary after a failover.
     /// - Nothing may block it or change its state, as a subscription or `SELECT` does, even through a clone.
-    /// - If it reads from a cache, the server must allow scripts.
+    /// - It must not read from replicas. If it reads from a cache, the server must allow scripts.
     /// - It must not have its own credentials provider, because a rejected `AUTH` can admit a second holder.
+    ///
+    /// **On a Redis Cluster without a proxy, the guarantees need a `redis-cluster://` URL.** A `ClusterConnection` can
+    /// route a command to the wrong node, which can admit two holders, or repeat or skip work. The manager accepts such
+    /// a connection, but logs a warning, and an acquire can fail while its slot is migrating.
     ///
     /// "Using an existing client" in `distlock::guide::redis` has the details. On first use, distlock checks that the
     /// server is supported, as it does for a URL. These limitations apply too:
@@ -87,7 +87,7 @@ impl LockManagerBuilder {
     ///   plain `MultiplexedConnection` does not reconnect. Even a `ConnectionManager` can stay broken after a
     ///   failover or a rejected login.
     /// - Waiters poll for the lock, because distlock cannot use the connection for pub/sub.
-    /// - A pause of writes also delays `inspect` and `forget`, and a demoted server can fail them with `ReadOnly`.
+    /// - `CLIENT PAUSE WRITE` delays `inspect` and `forget`, and a demoted server can fail them with `ReadOnly`.
     /// - You should create the connection with `TcpSettings::set_nodelay(true)`. Otherwise a command can be
     ///   delayed by up to a round trip, until the previous command is acknowledged.
     ///

@@ -41,7 +41,7 @@ async fn a_cluster_that_cannot_be_reached_is_an_error_that_names_a_server() {
 }
 
 #[tokio::test]
-async fn a_cluster_has_no_database_to_choose() {
+async fn a_cluster_url_only_accepts_database_0() {
     let cluster = shared().await;
     for (url, part) in [
         (format!("{}/3", cluster.url()), "distlock only supports database 0"),

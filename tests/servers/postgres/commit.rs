@@ -209,7 +209,7 @@ async fn cancel_a_savepoint(
     assert!(sqlx::raw_sql("SELECT pg_advisory_xact_lock(7)").execute(&mut *tx).now_or_never().is_none());
     assert!(tx.begin().now_or_never().is_none());
     db.execute("SELECT pg_advisory_unlock(7)").await;
-    // sqlx 0.9.1 has now rolled back the outer transaction too. Without that bug, a new connection has the same effect.
+    // sqlx 0.9.1 has now rolled back the outer transaction too. If sqlx fixes that bug, simulate it.
     if sqlx::Connection::is_in_transaction(&*tx) {
         *tx = connect(&db.server.url()).await;
     }
