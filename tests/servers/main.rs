@@ -2,6 +2,8 @@
 //!
 //! Each topic is a folder next to this file. `payments` and `wrapped_store` are helpers for several of them.
 
+#[path = "../support/acl_rule.rs"]
+mod acl_rule;
 #[path = "../support/change_of_leader.rs"]
 mod change_of_leader;
 mod cluster;

@@ -16,8 +16,7 @@ async fn assert_turns_at(url: String) {
 
 #[tokio::test]
 async fn the_documented_acl_rules_are_enough() {
-    let mut lines = include_str!("../../../docs/redis.md").lines();
-    let rules = lines.find(|line| line.starts_with("ACL SETUSER locks")).unwrap();
+    let rules = crate::acl_rule::without_info();
     let server = RedisServer::start();
     server.command::<()>(&rules.split_whitespace().collect::<Vec<_>>()).await;
     assert_turns_at(format!("redis://locks:secret@127.0.0.1:{}/", server.port())).await;

@@ -98,9 +98,7 @@ async fn a_diagnosis_covers_every_primary() {
 #[tokio::test]
 async fn two_more_rights_than_on_one_server_are_enough() {
     let cluster = own().await;
-    let page = include_str!("../../../docs/redis.md");
-    let rules = page.lines().find(|line| line.starts_with("ACL SETUSER locks")).unwrap();
-    let rules = format!("{rules} +cluster|slots +asking");
+    let rules = format!("{} +cluster|slots +asking", crate::acl_rule::without_info());
     for server in cluster.primaries() {
         server.command::<()>(&rules.split(' ').collect::<Vec<_>>()).await;
     }

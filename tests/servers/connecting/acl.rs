@@ -1,7 +1,6 @@
 //! The access rules that docs/redis.md gives are enough, and none is too many. A missing right is named.
 
 use std::{
-    fs,
     sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
@@ -14,23 +13,29 @@ use tokio::task::yield_now;
 use tracing::subscriber::set_default;
 
 use super::{Directory, SOON, fault, lazy, renews_by_set, warnings::Warnings, works};
-use crate::long_timeouts;
+use crate::{acl_rule, long_timeouts};
+
+const MANUAL: &str = include_str!("../../../docs/redis.md");
 
 /// The rules of a line `ACL SETUSER locks ..` in docs/redis.md, which follows a heading of this text.
 fn rules(heading: &str) -> Vec<String> {
-    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/redis.md")).unwrap();
-    let (_, after) = page.split_once(&format!("{heading}\n\n```text\n")).expect("the heading");
+    let (_, after) = MANUAL.split_once(&format!("{heading}\n\n```text\n")).expect("the heading");
     let (line, _) = after.split_once("\n```").unwrap();
     line.split_whitespace().map(str::to_owned).collect()
+}
+
+/// The rules for one server that locks and waiters need. `+info` is only needed for warnings.
+fn rules_without_info() -> Vec<String> {
+    acl_rule::without_info().split_whitespace().map(str::to_owned).collect()
 }
 
 async fn allow(server: &RedisServer, rules: &[String]) {
     server.command::<()>(&rules.iter().map(String::as_str).collect::<Vec<_>>()).await;
 }
 
-/// Creates the manual's user for one server, who may not run `INFO`.
+/// Creates the manual's user for one server, without the permission to run `INFO`.
 pub(super) async fn add_user_of_the_manual(server: &RedisServer) {
-    allow(server, &rules(ONE_SERVER)).await;
+    allow(server, &rules_without_info()).await;
 }
 
 fn url(server: &RedisServer) -> String {
@@ -67,7 +72,7 @@ const QUORUM: &str = "For each Redlock node:";
 #[tokio::test]
 async fn the_user_of_the_manual_only_survives_a_restart_and_a_failover_in_a_file() {
     let files = Directory::new();
-    let line = rules(ONE_SERVER).join(" ").replace("ACL SETUSER", "user");
+    let line = rules_without_info().join(" ").replace("ACL SETUSER", "user");
     let file = files.write("users", &format!("{line}\n"));
     // `include` reads the file as a part of `redis.conf`.
     for setting in [&[][..], &["--include", &file], &["--aclfile", &file]] {
@@ -97,7 +102,7 @@ async fn the_user_of_the_manual_only_survives_a_restart_and_a_failover_in_a_file
 #[tokio::test]
 async fn the_user_of_the_manual_can_do_all_that_locks_need() {
     let server = RedisServer::start();
-    allow(&server, &rules(ONE_SERVER)).await;
+    allow(&server, &rules_without_info()).await;
     let open = || RedisStore::open(&long_timeouts::url(&url(&server))).unwrap();
     contract(&open()).await;
     hand_over(&open(), &open()).await;
@@ -122,6 +127,55 @@ async fn the_user_of_the_manual_can_do_all_that_locks_need() {
     allow(&server, &["ACL", "SETUSER", "locks", "+zscore", "+zcount"].map(str::to_owned)).await;
     permits(&open()).await;
     assert_eq!(refused(&server).await, [""; 0]);
+}
+
+#[tokio::test]
+async fn the_user_of_the_manual_is_warned_about_eviction() {
+    for (rules, warnings) in [(rules(ONE_SERVER), 1), (rules_without_info(), 0)] {
+        let server = RedisServer::start_with(&["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru"]);
+        allow(&server, &rules).await;
+        let log = Warnings::default();
+        let _guard = set_default(log.clone());
+        let locks = long_timeouts::connect(url(&server)).await.unwrap();
+        assert_eq!(log.containing("may evict locks").len(), warnings, "{:?}", log.take());
+        works(&locks).await;
+    }
+}
+
+/// Returns each rule in the first column of the manual's table of ACL rules.
+fn rules_of_the_table() -> Vec<String> {
+    let (_, table) = MANUAL.split_once("| rule | needed for | without it |\n").expect("the table");
+    let cells = table.lines().map_while(|row| Some(row.strip_prefix("| ")?.split_once(" | ")?.0));
+    let code = cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).flat_map(str::split_whitespace);
+    // `+z` is an abbreviation for other rules of the table.
+    let rules = code.filter(|word| word.starts_with(['+', '~', '&']) && *word != "+z");
+    rules.map(|rule| rule.replace("\\|", "|")).collect()
+}
+
+#[tokio::test]
+async fn no_rule_of_the_manual_exposes_the_servers_passwords() {
+    let server = RedisServer::start_with(&["--requirepass", "hidden", "--masterauth", "hidden"]);
+    let table = rules_of_the_table();
+    assert!(table.len() > 20 && table.contains(&"+client|setname".to_owned()), "{table:?}");
+    // The table also refers to the rules of both commands.
+    allow(&server, &rules(QUORUM)).await;
+    allow(&server, &[rules(ONE_SERVER), table].concat()).await;
+    let can_read = |words: &[&str]| {
+        let mut connection = redis::Client::open(url(&server)).unwrap().get_connection().unwrap();
+        let reply = redis::cmd(words[0]).arg(&words[1..]).query::<redis::Value>(&mut connection);
+        format!("{reply:?}").contains("hidden")
+    };
+    for setting in ["requirepass", "masterauth"] {
+        assert!(!can_read(&["CONFIG", "GET", setting]), "{setting}");
+        assert!(!can_read(&["EVAL", "return redis.call('CONFIG', 'GET', ARGV[1])", "0", setting]));
+    }
+    assert!(!can_read(&["INFO", "everything"]));
+
+    // The rule that the manual warns about, and the command with which UPGRADING.md removes it.
+    for (rule, is_exposed) in [("+config|get", true), ("-config", false)] {
+        server.command::<()>(&["ACL", "SETUSER", "locks", rule]).await;
+        assert_eq!(can_read(&["CONFIG", "GET", "requirepass"]), is_exposed, "{rule}");
+    }
 }
 
 #[tokio::test]
@@ -206,7 +260,7 @@ async fn each_rule_is_needed(rules: &[String], servers: &[RedisServer], url: &st
 async fn each_right_of_the_manual_is_needed_and_named_where_it_is_missing() {
     let server = RedisServer::start();
     let url = url(&server);
-    each_rule_is_needed(&rules(ONE_SERVER), &[server], &url).await;
+    each_rule_is_needed(&rules_without_info(), &[server], &url).await;
 }
 
 #[tokio::test]
@@ -219,7 +273,7 @@ async fn each_right_of_a_quorums_node_is_needed_and_named_where_it_is_missing() 
 #[tokio::test]
 async fn a_command_that_a_script_must_not_run_is_named_by_the_call() {
     let server = RedisServer::start();
-    allow(&server, &rules(ONE_SERVER)).await;
+    allow(&server, &rules_without_info()).await;
     let locks = long_timeouts::connect(url(&server)).await.unwrap();
     server.command::<()>(&["ACL", "SETUSER", "locks", "-time"]).await;
     let error = locks.lock("order:42").fenced().acquire().await.unwrap_err();
@@ -243,7 +297,7 @@ async fn a_command_that_a_script_must_not_run_is_named_by_the_call() {
 #[tokio::test]
 async fn a_key_that_the_user_must_not_touch_is_named_by_the_call() {
     let server = RedisServer::start();
-    let mut rules = rules(ONE_SERVER);
+    let mut rules = rules_without_info();
     rules.retain(|rule| !rule.starts_with('~'));
     rules.push("~shop:*".to_owned());
     allow(&server, &rules).await;
@@ -285,7 +339,7 @@ async fn releases_hand_over_again_some_time_after_the_rules_allow_it() {
 async fn a_waiter_whose_questions_are_refused_leaves_its_wait_queue() {
     {
         let server = RedisServer::start();
-        allow(&server, &rules(ONE_SERVER)).await;
+        allow(&server, &rules_without_info()).await;
         let held = long_timeouts::connect(server.url()).await.unwrap().lock("k").acquire().await.unwrap();
         let locks = long_timeouts::connect(url(&server)).await.unwrap();
         server.command::<()>(&["ACL", "SETUSER", "locks", "-zadd"]).await;
@@ -327,7 +381,7 @@ async fn a_wait_queue_that_is_refused_costs_other_keys_nothing() {
 #[tokio::test]
 async fn a_key_is_not_handed_to_the_owner_that_releases_it() {
     let server = RedisServer::start();
-    allow(&server, &rules(ONE_SERVER)).await;
+    allow(&server, &rules_without_info()).await;
     let _held = long_timeouts::connect(server.url()).await.unwrap().lock("k").acquire().await.unwrap();
     let locks = long_timeouts::connect(url(&server)).await.unwrap();
     let waiter = tokio::spawn(locks.lock("k").wait(MINUTE).acquire());
@@ -343,7 +397,7 @@ async fn a_key_is_not_handed_to_the_owner_that_releases_it() {
 /// The rights of the manual that `connect` does not insist on.
 fn rights_of_waiters() -> impl Iterator<Item = String> {
     let needed = ["+set", "+get", "+pttl", "+eval", "+evalsha", "+pexpire", "+del"];
-    rules(ONE_SERVER).into_iter().filter(move |rule| rule.starts_with('+') && !needed.contains(&&**rule))
+    rules_without_info().into_iter().filter(move |rule| rule.starts_with('+') && !needed.contains(&&**rule))
 }
 
 /// Starting a server blocks the test's thread, so all servers start before any connection can time out.
@@ -376,7 +430,7 @@ async fn four_processes(server: &RedisServer) -> Vec<LockManager> {
 #[tokio::test]
 async fn without_a_right_of_wait_queues_waiters_take_turns_by_polling() {
     let without = async |(missing, server): (String, RedisServer)| {
-        let mut rules = rules(ONE_SERVER);
+        let mut rules = rules_without_info();
         rules.retain(|rule| *rule != missing);
         allow(&server, &rules).await;
         let start = std::time::Instant::now();
@@ -397,7 +451,7 @@ async fn without_a_right_of_wait_queues_waiters_take_turns_by_polling() {
 #[tokio::test]
 async fn a_right_of_wait_queues_that_is_taken_away_costs_nobody_the_lock() {
     let without = async |(missing, server): (String, RedisServer)| {
-        allow(&server, &rules(ONE_SERVER)).await;
+        allow(&server, &rules_without_info()).await;
         let managers = four_processes(&server).await;
         take_turns(10, &managers).await;
         assert!(!server.has("lock:k").await, "{missing}");
@@ -418,7 +472,7 @@ async fn a_right_of_wait_queues_that_is_taken_away_costs_nobody_the_lock() {
 #[tokio::test]
 async fn wait_queues_are_used_when_a_missing_right_is_there() {
     let server = RedisServer::start();
-    let mut rules = rules(ONE_SERVER);
+    let mut rules = rules_without_info();
     rules.retain(|rule| rule != "+zrem");
     allow(&server, &rules).await;
     let held = long_timeouts::connect(server.url()).await.unwrap().lock("k").acquire().await.unwrap();

@@ -22,11 +22,7 @@ fn advice(start: &str) -> &'static str {
 }
 
 fn acl_command() -> String {
-    MANUAL
-        .lines()
-        .find(|line| line.starts_with("ACL SETUSER locks"))
-        .unwrap()
-        .replace(advice("secret"), "replaced")
+    crate::acl_rule::without_info().replace(advice("secret"), "replaced")
 }
 
 fn acl_line() -> String {

@@ -6,7 +6,7 @@ use distlock::{LockError, StoreErrorKind};
 use test_support::{DelayingProxy, Delays, RedisServer, Watched, eventually};
 
 use super::{SOON, asking::sentinels_naming, refusal, works};
-use crate::long_timeouts;
+use crate::{acl_rule, long_timeouts};
 
 /// Makes a sentinel report another address.
 async fn report(sentinel: &RedisServer, host: &str, port: u16) {
@@ -84,9 +84,8 @@ async fn a_name_and_an_address_of_one_server_are_no_tie() {
 #[tokio::test]
 async fn two_addresses_of_one_server_outvote_another_server_with_the_manuals_acl() {
     let (old, new) = (RedisServer::start(), RedisServer::start());
-    let acl = include_str!("../../../docs/redis.md").lines().find(|line| line.starts_with("ACL SETUSER"));
     for server in [&old, &new] {
-        server.command::<()>(&acl.unwrap().split(' ').collect::<Vec<_>>()).await;
+        server.command::<()>(&acl_rule::without_info().split(' ').collect::<Vec<_>>()).await;
     }
     let other_address = DelayingProxy::to(new.port(), Delays::default()).await;
     let (mut sentinels, url) = sentinels_naming(&[&old, &new, &new], &[]).await;
