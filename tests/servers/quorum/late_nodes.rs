@@ -56,6 +56,20 @@ async fn a_release_that_failed_on_a_node_that_granted_late_is_sent_again() {
     }
 }
 
+/// After a partition, the kernel resends the acquire of a connection that was closed long ago.
+#[tokio::test(start_paused = true)]
+async fn an_acquire_that_arrives_more_than_one_ttl_late_is_released() {
+    let (nodes, locks) = late_nodes_in_order::<3>(true);
+    *nodes[2].acquire_lag.lock().unwrap() = Duration::from_secs(50);
+    let guard = locks.lock("k").ttl(Duration::from_secs(30)).acquire().await.unwrap();
+    // The health probe is not delayed.
+    sleep(Duration::from_millis(1)).await;
+    *nodes[2].acquire_lag.lock().unwrap() = Duration::ZERO;
+    guard.release().await.unwrap();
+    sleep(Duration::from_secs(53)).await;
+    assert!(!nodes[2].has("k").await, "the key would stay until its TTL expires");
+}
+
 #[tokio::test(start_paused = true)]
 async fn nodes_that_keep_order_get_commands_before_they_have_answered() {
     let (nodes, locks) = late_nodes_in_order::<3>(true);
