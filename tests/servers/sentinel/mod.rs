@@ -10,6 +10,7 @@ mod asking;
 mod failover;
 mod failover_delay;
 mod planned_failover;
+mod rejections;
 mod replicas;
 mod votes;
 

@@ -9,7 +9,7 @@ use super::{SOON, asking::sentinels_naming, refusal, works};
 use crate::{acl_rule, long_timeouts};
 
 /// Makes a sentinel report another address.
-async fn report(sentinel: &RedisServer, host: &str, port: u16) {
+pub(super) async fn report(sentinel: &RedisServer, host: &str, port: u16) {
     sentinel.command::<()>(&["SENTINEL", "REMOVE", Watched::SERVICE]).await;
     sentinel.command::<()>(&["SENTINEL", "MONITOR", Watched::SERVICE, host, &port.to_string(), "2"]).await;
 }
