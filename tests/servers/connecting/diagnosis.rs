@@ -77,6 +77,7 @@ async fn a_server_that_grants_without_its_replicas_is_warned_of() {
         texts.len() == 1 && texts[0].contains("two replicas, set `min-replicas-to-write 1`"),
         "{texts:?}"
     );
+    assert!(texts[0].contains("half of them, rounded up"), "{texts:?}");
     eventually(SOON, async || {
         primary.command::<()>(&["CONFIG", "SET", "min-replicas-to-write", "1"]).await;
         let info: String = primary.command(&["INFO", "replication"]).await;
@@ -112,6 +113,32 @@ async fn a_version_whose_scripts_ignore_min_replicas_to_write_is_warned_of_if_th
         assert!(texts.iter().all(|text| text.contains(version) && text.contains("6.2.7")), "{texts:?}");
         let expected = if is_weak { CheckState::Weak } else { CheckState::Ok };
         assert_eq!(state(&locks.diagnose().await, CheckSubject::Replication), expected, "{version}");
+    }
+}
+
+/// `INFO` only shows that `min-replicas-to-write` is set, and 1 is too low for three replicas.
+#[tokio::test]
+async fn replication_is_not_reported_as_safe_with_more_than_two_replicas() {
+    use CheckState::{Ok, Unknown};
+    let server = RedisServer::start();
+    for (connected, replicas, expected) in
+        [(2, 0, Ok), (3, 0, Unknown), (4, 1, Unknown), (4, 2, Ok), (5, 2, Unknown)]
+    {
+        let info = format!(
+            "redis_version:7.0.0\r\nconnected_slaves:{connected}\r\nmin_slaves_good_slaves:{connected}\r\n"
+        );
+        let proxy = RewritingProxy::to(server.port(), move |words| {
+            if words[0] == b"INFO" { vec!["ECHO".into(), info.clone().into()] } else { words }
+        })
+        .await;
+        let builder = long_timeouts::builder().url(proxy.url());
+        let builder = if replicas > 0 { builder.replicas(replicas) } else { builder };
+        let diagnosis = builder.build().unwrap().diagnose().await;
+        assert_eq!(
+            state(&diagnosis, CheckSubject::Replication),
+            expected,
+            "{connected}, {replicas}: {diagnosis}"
+        );
     }
 }
 
