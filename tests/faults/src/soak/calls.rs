@@ -8,7 +8,7 @@ use std::{
 };
 
 use distlock::{FencingToken, LockError, LockGuard, LockManager, LockRequest, distributed_lock};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep_until};
 
 use super::{
     load::{FEW_PERMITS, Load, PERMITS},
@@ -28,6 +28,8 @@ const PATIENCE: u64 = 1000;
 pub(super) const WINDOW: Duration = Duration::from_millis(700);
 /// How much longer the functions of the large semaphore run.
 const LONG_WORK: Duration = Duration::from_millis(250);
+/// How often a function records that it still has its lock.
+const STEP: Duration = Duration::from_millis(100);
 /// The counter of granted calls for several keys.
 pub(super) const SEVERAL_KEYS: &str = "several keys granted";
 
@@ -233,19 +235,28 @@ impl<'a> Call<'a> {
         Ok(())
     }
 
-    /// Works under the lock, and records that time for each key if the lease was valid until the end.
+    /// Works under the lock, and records for each key the time in which the lease was valid.
+    ///
+    /// Each step is recorded separately, so that a function counts even if it is cancelled or killed later.
     async fn hold(&self, guard: &LockGuard, keys: &[u64], ttl: u64) -> io::Result<()> {
-        let (from, lease_age) = (now(), Duration::from_millis(ttl).saturating_sub(guard.remaining()));
+        let (mut from, lease_age) = (now(), Duration::from_millis(ttl).saturating_sub(guard.remaining()));
         let leased = from.saturating_sub(u64::try_from(lease_age.as_micros()).unwrap_or(u64::MAX));
-        sleep(self.work).await;
-        // The process can be paused anywhere, so the lease is checked after the clock is read.
-        let to = now();
-        if guard.is_held() {
-            for &key in keys {
-                self.record(Held { key, token: 0, asked: self.started, leased, from, to })?;
+        let end = Instant::now() + self.work;
+        loop {
+            let step_end = end.min(Instant::now() + STEP);
+            sleep_until(step_end).await;
+            // The process can be paused anywhere, so the lease is checked after the clock is read.
+            let to = now();
+            if guard.is_held() {
+                for &key in keys {
+                    self.record(Held { key, token: 0, asked: self.started, leased, from, to })?;
+                }
             }
+            if step_end == end {
+                return Ok(());
+            }
+            from = to;
         }
-        Ok(())
     }
 
     /// The locked function of `once` and `replay`. Returns the id of the run if it succeeds.
