@@ -37,13 +37,18 @@ impl Chance {
         self.below(times) == 0
     }
 
+    /// An index below `length`; 0 if the length is 0.
+    #[expect(clippy::cast_possible_truncation, reason = "the result is below a `usize`")]
+    pub fn index(&mut self, length: usize) -> usize {
+        self.below(length as u64) as usize
+    }
+
     /// One of the choices.
     ///
     /// # Panics
     /// Without a choice.
     pub fn pick<T: Clone>(&mut self, choices: &[T]) -> T {
-        let at = usize::try_from(self.below(choices.len() as u64)).expect("below the length");
-        choices[at].clone()
+        choices[self.index(choices.len())].clone()
     }
 
     /// A number from 0 up to but without 1.

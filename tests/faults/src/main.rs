@@ -1,4 +1,4 @@
-//! The words of the program: `simulate`, `threads`, `quorum`, `soak` and `broken`.
+//! The words of the program: `simulate`, `threads`, `quorum`, `soak`, `partitions` and `broken`.
 
 use std::{fs, process::ExitCode, time::Duration};
 
@@ -17,8 +17,7 @@ use faults::{
     threads::{self, plan::StoreKind},
 };
 
-const USAGE: &str =
-    "`simulate`, `threads memory|redis`, `quorum`, `soak one|quorum|cluster|sentinel` and `broken`";
+const USAGE: &str = "`simulate`, `threads memory|redis`, `quorum`, `soak one|quorum|cluster|sentinel`, `partitions` (on Linux) and `broken`";
 
 fn main() -> ExitCode {
     let mut options = Options::new(std::env::args().skip(1));
@@ -27,8 +26,12 @@ fn main() -> ExitCode {
         Some("threads") => run_threads(options),
         Some("quorum") => run_quorum(options),
         Some("soak") => run_soak(options),
+        #[cfg(target_os = "linux")]
+        Some("partitions") => run_partitions(options, soak::partitions::run),
         Some("broken") => run_broken(options),
-        // Not for users: a process of a soak.
+        // Not for users: the processes that a soak starts.
+        #[cfg(target_os = "linux")]
+        Some("partitions-in-sandbox") => run_partitions(options, soak::partitions::run_in_sandbox),
         Some("worker") => {
             in_runtime(soak::work(&std::env::args().skip(2).collect::<Vec<_>>())).map(|()| true)
         }
@@ -122,6 +125,14 @@ fn run_soak(mut options: Options) -> Outcome<bool> {
     let seed = options.number("--seed")?.unwrap_or_else(|| fastrand::u64(1..1_000_000));
     options.end("`--minutes N`, `--seconds N` and `--seed N`")?;
     in_runtime(soak::soak(&kind, Duration::from_secs(seconds), seed))
+}
+
+#[cfg(target_os = "linux")]
+fn run_partitions(mut options: Options, run: fn(Option<&str>, u64) -> Outcome<bool>) -> Outcome<bool> {
+    let only = options.word();
+    let seed = options.number("--seed")?.unwrap_or_else(|| fastrand::u64(1..1_000_000));
+    options.end("the name of a deployment, and `--seed N`")?;
+    run(only.as_deref(), seed)
 }
 
 fn run_broken(mut options: Options) -> Outcome<bool> {

@@ -21,14 +21,21 @@ pub(super) fn violations(record: &Record, load: Load, at_peace: u64) -> Vec<Stri
     if let Some(held) = record.held.iter().find(|held| held.key >= load.all_locks()) {
         found.push(format!("more than {PERMITS} permits were granted: {held:?}"));
     }
+    found.extend(missing_grants(record, load, at_peace));
+    found
+}
+
+/// Returns the locks that nobody has acquired since `at_peace`, and the [missing events](missing_events).
+pub(super) fn missing_grants(record: &Record, load: Load, at_peace: u64) -> Vec<String> {
+    let mut found = Vec::new();
     // The higher permits of both kinds are only used while the semaphore is nearly full, which a slow host prevents.
     let is_always_used = |lock: &u64| matches!(lock.saturating_sub(load.semaphore_key()), ..FEW_PERMITS | 64);
     for key in (0..load.all_locks()).filter(is_always_used) {
-        if !record.held.iter().any(|held| held.key == key && held.from > at_peace) {
+        if !record.held.iter().any(|held| held.key == key && held.leased > at_peace) {
             found.push(format!("nobody got key {key} after the faults"));
         }
     }
-    if !load.is_quorum && !record.readers.iter().any(|reader| reader.from > at_peace) {
+    if !load.is_quorum && !record.readers.iter().any(|reader| reader.leased > at_peace) {
         found.push("no reader got its key after the faults".to_owned());
     }
     found.extend(missing_events(record, load));

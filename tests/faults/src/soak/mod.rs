@@ -8,7 +8,7 @@
 use std::{
     io,
     path::Path,
-    process::{Child, Command, Stdio},
+    process::{Child, Command},
     time::{Duration, Instant},
 };
 
@@ -19,6 +19,8 @@ mod calls;
 mod checks;
 mod load;
 mod nodes;
+#[cfg(target_os = "linux")]
+pub mod partitions;
 mod record;
 mod replicated;
 mod worker;
@@ -139,9 +141,8 @@ impl Soak<'_> {
     /// earlier commit builds it, every other worker is that one.
     fn worker(&self, url: &str, number: u64) -> io::Result<Child> {
         let old = std::env::var_os("DISTLOCK_SOAK_OLD_WORKER").filter(|_| number % 2 == 1);
-        let mut worker = Command::new(old.unwrap_or(std::env::current_exe()?.into()));
-        worker.args(["worker", url]).arg(self.directory.join("record")).arg((self.seed + number).to_string());
-        worker.args(self.load.to_words()).stdin(Stdio::piped()).spawn()
+        let program = old.map_or_else(std::env::current_exe, |old| Ok(old.into()))?;
+        worker::command(&program, url, &self.directory.join("record"), self.seed + number, self.load).spawn()
     }
 
     async fn run(self, url: &str, mut nemesis: impl Nemesis) -> Outcome<bool> {

@@ -120,10 +120,18 @@ impl Log {
 
     /// Reads all lines. `notice` is the longest time in which a process learns that its lock was forgotten.
     pub(super) fn read(&self, notice: u64) -> io::Result<Record> {
-        let (text, mut record) = (std::fs::read_to_string(&self.path)?, Record::default());
+        Self::read_all(std::slice::from_ref(self), notice)
+    }
+
+    /// Like [`read`](Self::read), for workers with separate files.
+    pub(super) fn read_all(logs: &[Self], notice: u64) -> io::Result<Record> {
+        let texts =
+            logs.iter().map(|log| std::fs::read_to_string(&log.path)).collect::<io::Result<Vec<_>>>()?;
+        let lines = texts.iter().flat_map(|text| text.split_inclusive('\n'));
+        let mut record = Record::default();
         let window = u64::try_from(WINDOW.saturating_sub(EXPIRY_TOLERANCE).as_micros()).unwrap_or(u64::MAX);
         // A worker may have been killed while it wrote its last line.
-        for line in text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n')) {
+        for line in lines.filter_map(|line| line.strip_suffix('\n')) {
             let (what, rest) = line.split_once(' ').unwrap_or_default();
             let numbers: Vec<u64> = rest.split(' ').filter_map(|word| word.parse().ok()).collect();
             match (what, &numbers[..]) {

@@ -3,6 +3,7 @@
 use std::{
     io::Read,
     path::Path,
+    process::{Command, Stdio},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -31,6 +32,18 @@ fn kinds_of_tasks(load: Load) -> Vec<Kind> {
         counts.extend([(Kind::Reader, 2), (Kind::Writer, 1)]);
     }
     counts.into_iter().flat_map(|(kind, count)| vec![kind; count]).collect()
+}
+
+/// Returns the command with which `program` runs [`work`].
+pub(super) fn command(program: &Path, url: &str, record: &Path, seed: u64, load: Load) -> Command {
+    let mut command = Command::new(program);
+    command
+        .args(["worker", url])
+        .arg(record)
+        .arg(seed.to_string())
+        .args(load.to_words())
+        .stdin(Stdio::piped());
+    command
 }
 
 /// Works until the standard input ends. The words are a URL, the path of the record, a seed and a load.
