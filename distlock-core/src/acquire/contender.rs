@@ -19,7 +19,11 @@ use crate::{
     },
     store::{Enqueue, Hint, NextWaiter},
     telemetry::{self, Gauge, GaugeGuard, events},
-    types::{clock::Moment, error::StoreError, options::Options},
+    types::{
+        clock::Moment,
+        error::{StoreError, StoreErrorKind},
+        options::Options,
+    },
     util::sync::MutexGuard,
 };
 
@@ -242,18 +246,22 @@ impl<'a> Contender<'a> {
         let terms = LeaseTerms { ttl, allows_takeover: call.options.allows_takeover() };
         let needs_queue = call.keeper.manager.capabilities.local_hand_over_needs_queue;
         entry.queue_state().set_local_hand_over((!fair && !fenced && renew).then_some(terms), needs_queue);
-        // The start of the current streak of store errors.
-        let mut failing_since = None;
+        // The start of the current streak of store errors, and of the late grants at its end.
+        let (mut failing_since, mut late_since) = (None, None);
         let is_in_flight = loop {
             match result {
                 Some(Ok(lease)) => return Some(Ok(lease)),
                 Some(Err(AttemptError::Failed(error))) => {
-                    if failing_since.get_or_insert_with(Instant::now).elapsed() >= error.retry_window(ttl) {
+                    let since = *failing_since.get_or_insert_with(Instant::now);
+                    // A failover can end with a late grant, whose shorter retry window must not include that failover.
+                    let is_late = error.kind() == StoreErrorKind::TooLate;
+                    late_since = is_late.then(|| late_since.unwrap_or_else(Instant::now));
+                    if late_since.unwrap_or(since).elapsed() >= error.retry_window(ttl) {
                         return Some(Err(error.into()));
                     }
                     *latest_error = Some(error);
                 }
-                _ => failing_since = None,
+                _ => (failing_since, late_since) = (None, None),
             }
             if let Some(due_at) = self.due_at() {
                 if entry.position.is_some_and(|position| entry.queue().admission.must_step_back(position)) {

@@ -103,6 +103,22 @@ async fn a_call_that_waits_takes_a_grant_that_came_too_late_anew() {
     }
 }
 
+/// As at the end of a partition: the call has been retrying for a while when an old request is finally granted.
+#[tokio::test(start_paused = true)]
+async fn a_late_grant_after_other_errors_is_retried() {
+    let (ttl, start) = (Duration::from_secs(30), Instant::now());
+    let store = AlteredStore::new(move |_, _| async move {
+        if start.elapsed() < ttl / 2 {
+            return Err(StoreError::new(StoreErrorKind::Unavailable, "as the test wants"));
+        }
+        sleep_until(start + 2 * ttl).await;
+        Ok(())
+    });
+    let locks = LockManager::builder().store(store).ttl(ttl).build().unwrap();
+    let guard = locks.lock("job").wait(A_DAY).acquire().await.unwrap();
+    assert!(guard.is_held());
+}
+
 async fn acquire_after_a_late_grant(releases_failed_acquires: bool) {
     let ttl = Duration::from_secs(30);
     let until = Instant::now() + ttl;
