@@ -38,6 +38,8 @@ mod run_shortage;
 mod run_signals;
 #[cfg(target_os = "linux")]
 mod run_stopped;
+#[cfg(target_os = "linux")]
+mod run_suspend;
 mod run_terminal;
 mod run_waiting;
 #[cfg(target_os = "linux")]
