@@ -24,6 +24,29 @@ async fn root_does_not_lock_the_owner_of_the_directory_out() {
     assert_eq!(child::lock(unprivileged(child::program()), &directory.lock_url()), "ran");
 }
 
+/// As in a container that may change a file's owner, but not the mode of another user's file.
+#[cfg(target_os = "linux")]
+#[test]
+#[ignore = "needs root"]
+fn root_without_cap_fowner_does_not_lock_the_owner_of_the_directory_out() {
+    for exists in [true, false] {
+        let volume = directory_of_root();
+        chown(volume.path(), Some(NOBODY), Some(NOBODY)).unwrap();
+        if exists {
+            fs::create_dir(volume.locks()).unwrap();
+            chown(volume.locks(), Some(NOBODY), Some(NOBODY)).unwrap();
+        }
+        let mut root = std::process::Command::new("setpriv");
+        root.args(["--bounding-set=-fowner", "--inh-caps=-fowner"]).arg(std::env::current_exe().unwrap());
+        assert_eq!(child::lock(root, &volume.lock_url()), "ran");
+        // The owner has to open root's shards, and to read its completion record.
+        let outcome = child::lock(unprivileged(child::program()), &volume.lock_url());
+        assert!(outcome.contains("`job` was already completed"), "{outcome}");
+        let url = format!("{}?namespace=other", volume.lock_url());
+        assert_eq!(child::lock(unprivileged(child::program()), &url), "ran");
+    }
+}
+
 #[tokio::test]
 #[ignore = "needs root"]
 async fn a_directory_that_root_creates_goes_to_the_owner_of_its_parent_unless_that_is_sticky() {
