@@ -71,6 +71,7 @@ async fn count_orders(
 }
 
 #[tokio::test(start_paused = true)]
+#[expect(clippy::items_after_statements, reason = "the example defines a type")]
 async fn record_response_if_orders_once_if_graphql_reports_an_error_after_the_commit() {
     let layer = new_layer();
     example! { IDEMPOTENCY_LAYER =>
