@@ -77,10 +77,6 @@ impl Server {
         Ok(info.lines().find_map(|line| line.strip_prefix(&prefix)).unwrap_or_default().to_owned())
     }
 
-    pub(super) fn is_primary(&self) -> Outcome<bool> {
-        Ok(self.info("replication", "role")? == "master")
-    }
-
     /// Returns `address:port`.
     fn address(&self) -> String {
         format!("{}:{}", self.host.address, self.redis.port())
@@ -101,6 +97,16 @@ fn addresses<'a>(servers: impl IntoIterator<Item = &'a Server>) -> String {
 }
 
 impl Group {
+    /// Returns whether one of the replicas of `old` has been promoted.
+    pub(super) fn has_replaced(&self, old: &Primary) -> Outcome<bool> {
+        for (index, server) in self.servers.iter().enumerate() {
+            if index != old.index && server.info("replication", "role")? == "master" {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Returns the primary, once all other servers replicate from it.
     fn primary(&self) -> Outcome<Option<Primary>> {
         for (index, server) in self.servers.iter().enumerate() {

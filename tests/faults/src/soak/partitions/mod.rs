@@ -166,6 +166,15 @@ struct Client {
     log: usize,
 }
 
+impl Client {
+    /// Lets the running calls finish. A worker only reports a panic or a hung call this way.
+    fn finish(&mut self) -> Outcome<()> {
+        drop(self.process.stdin.take());
+        wait_until("a client has finished its calls", || Ok(self.process.try_wait()?.is_some()))?;
+        if self.process.wait()?.success() { Ok(()) } else { Err("a client has failed".into()) }
+    }
+}
+
 impl Drop for Client {
     fn drop(&mut self) {
         let _ = self.process.kill();
@@ -234,7 +243,7 @@ impl Test {
         let _ = wait_until("every kind of call has succeeded", || {
             Ok(checks::missing_grants(&read()?, self.load, healed).is_empty())
         });
-        self.clients.clear();
+        self.clients.iter_mut().try_for_each(Client::finish)?;
         let mut record = read()?;
         let [granted, lost] =
             ["locks granted", "locks lost"].map(|what| record.counts.get(what).unwrap_or(&0));
@@ -252,40 +261,37 @@ impl Test {
         let target = self.chance.index(self.deployment.groups.len());
         let started = now();
         self.inject(fault, target, before.get(target))?;
-        let is_failover_planned = fault.plans_failover() && self.topology.fails_over();
-        if is_failover_planned {
-            let mut replicas: Vec<_> = self.deployment.groups[target].servers.iter().collect();
-            replicas.remove(before[target].index);
+        if fault.plans_failover() && self.topology.fails_over() {
             wait_until("a replica is promoted", || {
-                replicas.iter().try_fold(false, |found, replica| Ok(found || replica.is_primary()?))
+                self.deployment.groups[target].has_replaced(&before[target])
             })?;
         }
         // Long enough for a new primary to end its `failover_delay`, and grant locks while the old one is still cut off.
         sleep(Duration::from_millis(self.chance.between(5000, 8000)));
+        let groups = self.deployment.groups.iter().zip(before);
+        let replaced =
+            groups.map(|(group, primary)| group.has_replaced(primary)).collect::<Outcome<Vec<_>>>()?;
         self.hosts().try_for_each(Host::heal)?;
         let healed = now();
         self.wait_until_served(healed)?;
         let served = now();
         let after = self.deployment.settle(self.topology)?;
-        if after != before {
-            // The old primary may have served the clients so far.
-            self.wait_until_served(now())?;
-        }
 
         for index in (0..after.len()).filter(|index| after[*index] != before[*index]) {
-            let is_cut_off = self.topology == Topology::Cluster && is_failover_planned && index == target;
-            let to = if is_cut_off {
+            // Any other old primary can accept writes until it has become a replica.
+            let was_cut_off =
+                self.topology == Topology::Cluster && fault != Fault::PacketLoss && replaced[index];
+            let to = if was_cut_off {
                 started + u64::try_from(CUT_OFF_PRIMARY_GRANTS_FOR.as_micros())?
             } else {
                 now()
             };
-            let keys = self.deployment.groups[index].keys.iter();
-            self.losses.extend(keys.map(|&key| Forgotten {
-                key,
-                from: started,
-                to,
-                noticed: to + TTL * 1000,
-            }));
+            let loss = |&key| Forgotten { key, from: started, to, noticed: to + TTL * 1000 };
+            self.losses.extend(self.deployment.groups[index].keys.iter().map(loss));
+        }
+        if after != before {
+            // The old primary may have served the clients so far.
+            self.wait_until_served(now())?;
         }
         let (lasted, recovery) =
             (Duration::from_micros(healed - started), Duration::from_micros(served - healed));
