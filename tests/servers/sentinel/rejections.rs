@@ -89,11 +89,13 @@ async fn a_majority_of_the_sentinels_moves_the_manager() {
 
 #[tokio::test]
 async fn a_failover_after_the_first_rejections_moves_the_manager() {
-    let service = Service::start().await;
+    let mut service = Service::start().await;
+    // A vote ends at the first majority, which must include the sentinel whose queries are counted.
+    service.sentinels[2].stop();
     service.require_replicas("1").await;
-    let waiter = tokio::spawn(service.locks.lock("k").wait(SOON).acquire());
+    let waiter = tokio::spawn(service.locks.lock("k").wait(2 * SOON).acquire());
     eventually(SOON, async || service.queries.load(Relaxed) >= 3).await;
-    for sentinel in [1, 2] {
+    for sentinel in [0, 1] {
         service.report_the_other_server(sentinel).await;
     }
     let _guard = waiter.await.unwrap().unwrap();
