@@ -1,7 +1,7 @@
 //! The soak's workers and judge, with each process on its own host and real packet drops between them.
 //!
 //! A proxy on loopback cannot imitate this: the kernel resends what a partition has dropped, even after its sender has
-//! closed the connection. Each deployment gets every [`Fault`] once. The seed selects their order, hosts and durations,
+//! closed the connection. Each deployment gets every `Fault` once. The seed selects their order, hosts and durations,
 //! but not the timing of the processes or which packets are lost.
 
 use std::{
