@@ -65,10 +65,15 @@ impl Server {
     /// Sends a command from the server's own host, so that no fault affects it.
     fn query<T: FromRedisValue + Send>(&self, command: &str) -> Outcome<T> {
         let (url, words) = (self.redis.url(), command.split(' ').collect::<Vec<_>>());
-        self.host.enter(|| {
-            let mut connection = redis::Client::open(url)?.get_connection()?;
-            Ok(redis::cmd(words[0]).arg(&words[1..]).query(&mut connection)?)
-        })
+        let send = || {
+            let mut connection = redis::Client::open(&*url)?.get_connection()?;
+            redis::cmd(words[0]).arg(&words[1..]).query(&mut connection)
+        };
+        Ok(self.host.enter(|| match send() {
+            // Sentinel closes all client connections of a server whose role it changes.
+            Err(error) if error.is_connection_dropped() => send(),
+            reply => reply,
+        })?)
     }
 
     /// Returns a field of `INFO`.
