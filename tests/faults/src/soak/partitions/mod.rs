@@ -6,6 +6,7 @@
 
 use std::{
     env,
+    net::Ipv4Addr,
     process::Child,
     sync::{Mutex, PoisonError},
     thread::{self, sleep},
@@ -26,7 +27,7 @@ mod deployment;
 mod network;
 mod sandbox;
 
-use deployment::{Deployment, FAILURE_TIMEOUT, Primary, TTL, Topology};
+use deployment::{Deployment, FAILURE_TIMEOUT, Group, Primary, TTL, Topology};
 use network::Host;
 
 /// The deployment that breaks the failover checklist's rule. It shows that this test can find two holders.
@@ -230,7 +231,7 @@ impl Test {
         for _ in 0..CLIENTS {
             self.start_client()?;
         }
-        self.wait_until_served(now())?;
+        self.wait_until_served(now(), &[])?;
         let (mut faults, mut healed) = (faults.to_vec(), now());
         while !faults.is_empty() {
             let fault = faults.remove(self.chance.index(faults.len()));
@@ -260,20 +261,17 @@ impl Test {
     fn survive(&mut self, fault: Fault, before: &[Primary]) -> Outcome<(u64, Vec<Primary>)> {
         let target = self.chance.index(self.deployment.groups.len());
         let started = now();
-        self.inject(fault, target, before.get(target))?;
+        let cut_off = self.inject(fault, target, before.get(target))?;
         if fault.plans_failover() && self.topology.fails_over() {
-            wait_until("a replica is promoted", || {
-                self.deployment.groups[target].has_replaced(&before[target])
-            })?;
+            self.wait_for_failover(&self.deployment.groups[target], &before[target], &cut_off)?;
         }
-        // Long enough for a new primary to end its `failover_delay`, and grant locks while the old one is still cut off.
-        sleep(Duration::from_millis(self.chance.between(5000, 8000)));
+        sleep(Duration::from_millis(self.chance.between(4000, 8000)));
         let groups = self.deployment.groups.iter().zip(before);
         let replaced =
             groups.map(|(group, primary)| group.has_replaced(primary)).collect::<Outcome<Vec<_>>>()?;
         self.hosts().try_for_each(Host::heal)?;
         let healed = now();
-        self.wait_until_served(healed)?;
+        self.wait_until_served(healed, &[])?;
         let served = now();
         let after = self.deployment.settle(self.topology)?;
 
@@ -291,7 +289,7 @@ impl Test {
         }
         if after != before {
             // The old primary may have served the clients so far.
-            self.wait_until_served(now())?;
+            self.wait_until_served(now(), &[])?;
         }
         let (lasted, recovery) =
             (Duration::from_micros(healed - started), Duration::from_micros(served - healed));
@@ -303,8 +301,21 @@ impl Test {
         Ok((healed, after))
     }
 
-    /// Starts a fault. `target` is the group whose primary it affects, if it affects one.
-    fn inject(&mut self, fault: Fault, target: usize, primary: Option<&Primary>) -> Outcome<()> {
+    /// Waits until a replica has replaced the primary, and grants locks if it has enough replicas itself.
+    ///
+    /// Only then can two primaries grant the same lock. A fixed time would not do, because Sentinel may first try to
+    /// reconfigure a replica that is cut off.
+    fn wait_for_failover(&self, group: &Group, old: &Primary, cut_off: &[Ipv4Addr]) -> Outcome<()> {
+        wait_until("a replica is promoted", || group.has_replaced(old))?;
+        let reachable = group.servers.iter().filter(|server| !cut_off.contains(&server.host.address)).count();
+        match self.topology {
+            Topology::Sentinel { min_replicas_to_write, .. } if reachable <= min_replicas_to_write => Ok(()),
+            _ => self.wait_until_served(now(), cut_off),
+        }
+    }
+
+    /// Starts a fault, and returns the hosts that it cuts off. `target` is the group whose primary it affects, if any.
+    fn inject(&mut self, fault: Fault, target: usize, primary: Option<&Primary>) -> Outcome<Vec<Ipv4Addr>> {
         let mut chance = Chance::new(self.chance.number(), 0);
         let client = chance.index(CLIENTS);
         let mut servers: Vec<_> = match self.deployment.groups.get(target) {
@@ -329,31 +340,40 @@ impl Test {
             }
             Fault::PacketLoss => {
                 let percent = chance.between(10, 30);
-                return self.hosts().try_for_each(|host| host.lose_packets(percent));
+                self.hosts().try_for_each(|host| host.lose_packets(percent))?;
+                return Ok(Vec::new());
             }
-            Fault::ServerVanishes => return servers[0].unplug(),
+            Fault::ServerVanishes => {
+                servers[0].unplug()?;
+                return Ok(vec![servers[0].address]);
+            }
             Fault::ClientVanishes => {
                 self.clients[client].host.unplug()?;
                 self.clients.remove(client);
-                return self.start_client();
+                self.start_client()?;
+                return Ok(Vec::new());
             }
         }
+        let side: Vec<_> = side.iter().map(|host| host.address).collect();
         let (mut one, mut other): (Vec<_>, Vec<_>) =
-            self.hosts().partition(|host| side.iter().any(|member| member.address == host.address));
+            self.hosts().partition(|host| side.contains(&host.address));
         if chance.one_in(2) {
             std::mem::swap(&mut one, &mut other);
         }
         network::cut(&one, &other)?;
-        if fault == Fault::OneWayCut { Ok(()) } else { network::cut(&other, &one) }
+        if fault != Fault::OneWayCut {
+            network::cut(&other, &one)?;
+        }
+        Ok(side)
     }
 
     fn hosts(&self) -> impl Iterator<Item = &Host> {
         self.deployment.hosts().chain(self.clients.iter().map(|client| &client.host))
     }
 
-    /// Waits until each client has acquired each plain key since that time.
-    fn wait_until_served(&self, since: u64) -> Outcome<()> {
-        for client in &self.clients {
+    /// Waits until each client that is not `cut_off` has acquired each plain key since that time.
+    fn wait_until_served(&self, since: u64, cut_off: &[Ipv4Addr]) -> Outcome<()> {
+        for client in self.clients.iter().filter(|client| !cut_off.contains(&client.host.address)) {
             wait_until(&format!("the client at {} is served", client.host.address), || {
                 let held = self.logs[client.log].read(0)?.held;
                 Ok((0..self.load.keys)
