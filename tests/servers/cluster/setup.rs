@@ -2,7 +2,7 @@
 
 use distlock::{CheckState, CheckSubject, ClusterStore, LockError, OwnerToken, Store};
 use distlock_store_tests::{contract, hand_over};
-use test_support::{RedisServer, eventually, free_port};
+use test_support::{RedisServer, free_port};
 
 use super::{SOON, connect, key, own, shared};
 use crate::long_timeouts;
@@ -43,16 +43,14 @@ async fn a_cluster_that_cannot_be_reached_is_an_error_that_names_a_server() {
 /// As behind Docker's published ports, where the URL works and the nodes announce their containers' addresses.
 #[tokio::test]
 async fn an_announced_address_that_cannot_be_reached_is_named() {
-    let (node, announced) = (RedisServer::start_node_of_a_cluster(), free_port().to_string());
-    node.command::<()>(&["CONFIG", "SET", "cluster-announce-ip", "127.0.0.1"]).await;
-    node.command::<()>(&["CONFIG", "SET", "cluster-announce-port", &announced]).await;
+    let announced = free_port().to_string();
+    // Redis 6.2 ignores `CONFIG SET` of the port in its own entry.
+    let settings = ["--cluster-announce-ip", "127.0.0.1", "--cluster-announce-port", &announced];
+    let node = RedisServer::start_node_of_a_cluster_with(&settings);
     let slots: Vec<_> = (0..1 << 14).map(|slot| slot.to_string()).collect();
     let command: Vec<_> =
         ["CLUSTER", "ADDSLOTS"].into_iter().chain(slots.iter().map(String::as_str)).collect();
     node.command::<()>(&command).await;
-    let is_announced =
-        async || node.command::<String>(&["CLUSTER", "NODES"]).await.contains(&format!(":{announced}@"));
-    eventually(SOON, is_announced).await;
 
     let url = format!("redis-cluster://127.0.0.1:{}", node.port());
     let locks = long_timeouts::builder().url(&url).build().unwrap();

@@ -152,10 +152,23 @@ impl RedisServer {
     ///
     /// If no server starts, for instance because the program `redis-server` is not installed.
     pub fn start_node_of_a_cluster() -> Self {
+        Self::start_node_of_a_cluster_with(&[])
+    }
+
+    /// Like [`start_node_of_a_cluster`](Self::start_node_of_a_cluster), with more settings.
+    ///
+    /// # Panics
+    ///
+    /// If no server starts.
+    pub fn start_node_of_a_cluster_with(settings: &[&str]) -> Self {
         let (port, bus) = cluster_ports();
         let bus = bus.to_string();
-        let settings = ["--cluster-enabled", "yes", "--cluster-port", &bus];
-        Self::start_at(port, if is_redis_7() { &settings } else { &settings[..2] }, None)
+        let mut all = vec!["--cluster-enabled", "yes"];
+        if is_redis_7() {
+            all.extend(["--cluster-port", &bus]);
+        }
+        all.extend(settings);
+        Self::start_at(port, &all, None)
     }
 
     /// Kills the server and starts it again on the same port, without its data.
