@@ -12,8 +12,8 @@ use std::{
 };
 
 use distlock::{
-    Acquired, Holder, Key, LockGuard, LockManager, OwnerToken, PostgresStore, Store, StoreFuture,
-    store::Capabilities,
+    Acquired, Holder, Key, LockGuard, LockManager, LockRequest, OwnerToken, PostgresStore, Release, Store,
+    StoreFuture, store::Capabilities,
 };
 use futures_util::{FutureExt, future::join_all};
 use test_support::{PostgresServer, Proxy, eventually, in_time};
@@ -105,6 +105,51 @@ async fn one_caller_that_leaves_does_not_reorder_a_burst() {
 
     let overtaking_releases = burst.await.into_iter().max().unwrap();
     assert!(overtaking_releases < CALLS / 10, "{overtaking_releases} releases went before the last acquire");
+}
+
+/// Ends a hold while a backlog of acquires waits, and returns whether the newest of them overtakes an older one.
+async fn reorders_a_backlog(
+    request: impl FnOnce(&LockManager) -> LockRequest,
+    end: impl FnOnce(LockGuard),
+) -> bool {
+    let db = Database::start().await;
+    record_grants(&db).await;
+    let breakpoint = Breakpoint::at(&db, "BEFORE INSERT").await;
+    let guard = request(&db.locks).acquire().await.unwrap();
+    let _in_flight = stall(&db.locks, &breakpoint).await;
+    let acquires = (0..200).map(|number| db.locks.lock(format!("order:{number}")).acquire());
+    let mut backlog = Box::pin(unconstrained(join_all(acquires)));
+    assert!((&mut backlog).now_or_never().is_none());
+    end(guard);
+    breakpoint.resume().await;
+
+    assert!(backlog.await.iter().all(Result::is_ok));
+    let grants = db.writes().await;
+    let position = |key| grants.iter().position(|granted| granted == key).unwrap();
+    position("shop:order:199") < position("shop:order:100")
+}
+
+fn cancel_release(guard: LockGuard) {
+    assert!(guard.release().now_or_never().is_none());
+}
+
+/// If the backlog is half as long as the callers' timeout, every caller times out in its release. In arrival order, their
+/// retries keep the backlog that long.
+#[tokio::test]
+async fn a_call_that_is_cancelled_during_its_release_lets_newer_calls_go_first() {
+    assert!(reorders_a_backlog(|locks| locks.lock("job"), cancel_release).await);
+}
+
+#[tokio::test]
+async fn a_call_that_is_cancelled_while_it_records_its_completion_lets_newer_calls_go_first() {
+    assert!(reorders_a_backlog(|locks| locks.lock("job").once(LONG), cancel_release).await);
+}
+
+#[tokio::test]
+async fn a_release_that_nobody_waits_for_does_not_reorder_a_backlog() {
+    assert!(!reorders_a_backlog(|locks| locks.lock("job"), drop).await);
+    let finish = |guard: LockGuard| guard.finish().now_or_never().unwrap();
+    assert!(!reorders_a_backlog(|locks| locks.lock("job").release(Release::Background), finish).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -381,7 +381,7 @@ pub trait Store: Send + Sync + 'static {
 
     /// Withdraws the owner's pending acquire, because its caller has left. Returns `true` if that request has not been
     /// sent and never will be. The manager then drops the request's future, and only releases the owner if an earlier
-    /// request requires that.
+    /// request requires that. The manager also calls this if a caller leaves during its release.
     ///
     /// The default is `false`, so the manager awaits the reply and releases a grant.
     #[doc(hidden)]

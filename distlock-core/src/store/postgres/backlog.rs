@@ -40,7 +40,7 @@ pub(super) struct Backlog {
     others: VecDeque<Job>,
     /// These take their turns with `others`.
     deferred: Deferred,
-    /// How many jobs have been withdrawn or have timed out since the latest batch from `others`.
+    /// How many callers have left, and how many jobs have timed out, since the latest batch from `others`.
     departed_callers: usize,
     blocked: VecDeque<Job>,
     /// When the blocked operations are sent again.
