@@ -107,7 +107,38 @@ async fn one_caller_that_leaves_does_not_reorder_a_burst() {
     assert!(overtaking_releases < CALLS / 10, "{overtaking_releases} releases went before the last acquire");
 }
 
-/// Ends a hold while a backlog of acquires waits, and returns whether the newest of them overtakes an older one.
+/// Runs `meanwhile` while a backlog of acquires waits at the breakpoint. Returns whether the newest of them overtakes an older one.
+async fn is_reordered_by(
+    db: &Database,
+    breakpoint: &Breakpoint<'_>,
+    meanwhile: impl Future<Output = ()>,
+) -> bool {
+    let acquires = (0..200).map(|number| db.locks.lock(format!("order:{number}")).acquire());
+    let mut backlog = Box::pin(unconstrained(join_all(acquires)));
+    assert!((&mut backlog).now_or_never().is_none());
+    meanwhile.await;
+    breakpoint.resume().await;
+
+    assert!(backlog.await.iter().all(Result::is_ok));
+    let grants = db.writes().await;
+    let position = |key| grants.iter().position(|granted| granted == key).unwrap();
+    position("shop:order:199") < position("shop:order:100")
+}
+
+#[tokio::test]
+async fn a_call_that_is_cancelled_while_its_acquire_is_in_flight_lets_newer_calls_go_first() {
+    let db = Database::start().await;
+    record_grants(&db).await;
+    let breakpoint = Breakpoint::at(&db, "BEFORE INSERT").await;
+    let in_flight = stall(&db.locks, &breakpoint).await;
+    let cancel = async {
+        in_flight.abort();
+        assert!(in_flight.await.unwrap_err().is_cancelled());
+    };
+    assert!(is_reordered_by(&db, &breakpoint, cancel).await);
+}
+
+/// Ends a hold while a backlog of acquires waits, and returns whether that reorders the backlog.
 async fn reorders_a_backlog(
     request: impl FnOnce(&LockManager) -> LockRequest,
     end: impl FnOnce(LockGuard),
@@ -117,16 +148,7 @@ async fn reorders_a_backlog(
     let breakpoint = Breakpoint::at(&db, "BEFORE INSERT").await;
     let guard = request(&db.locks).acquire().await.unwrap();
     let _in_flight = stall(&db.locks, &breakpoint).await;
-    let acquires = (0..200).map(|number| db.locks.lock(format!("order:{number}")).acquire());
-    let mut backlog = Box::pin(unconstrained(join_all(acquires)));
-    assert!((&mut backlog).now_or_never().is_none());
-    end(guard);
-    breakpoint.resume().await;
-
-    assert!(backlog.await.iter().all(Result::is_ok));
-    let grants = db.writes().await;
-    let position = |key| grants.iter().position(|granted| granted == key).unwrap();
-    position("shop:order:199") < position("shop:order:100")
+    is_reordered_by(&db, &breakpoint, async { end(guard) }).await
 }
 
 fn cancel_release(guard: LockGuard) {
