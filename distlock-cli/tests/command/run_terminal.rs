@@ -88,10 +88,8 @@ async fn the_suspend_key_stops_the_job_and_fg_resumes_it() {
     screen.press("one\r").await;
     screen.wait_for(|text| text.contains("\ngot one")).await;
     screen.suspend_reader().await;
-    screen.press("fg\r").await;
-    // Wait until the shell has handed over the terminal, or the shell would read the input.
-    screen.wait_for(|text| text.matches("run order:42").count() == 3).await;
-    screen.press("two\r").await;
+    // The second line is typed ahead at the shell's prompt, where a carriage return would not end it.
+    screen.press("fg\ntwo\n").await;
     screen.wait_for(|text| text.contains("\nthen two")).await;
     screen.press("exit 3\r").await;
     assert_eq!(screen.exited().await, 3);
