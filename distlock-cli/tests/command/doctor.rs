@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde_json::Value;
-use test_support::{Proxy, RedisServer};
+use test_support::{Proxy, RedisServer, RewritingProxy};
 
 use crate::process::{distlock_at, outcome, refusing_port};
 
@@ -135,13 +135,19 @@ fn keys(object: &Value) -> BTreeSet<&str> {
     object.as_object().expect("an object").keys().map(String::as_str).collect()
 }
 
+fn assert_has_the_fields_of_all_releases(report: &Value) {
+    assert_eq!(keys(report), ["worst", "checks", "servers"].into());
+    for check in report["checks"].as_array().expect("checks") {
+        assert_eq!(keys(check), ["server", "check", "state", "finding"].into());
+    }
+    assert_eq!(keys(&report["servers"][0]), ["server", "rights", "clock_ahead_us", "round_trip_ms"].into());
+}
+
 #[tokio::test]
 async fn the_json_has_the_keys_of_all_releases() {
     let server = RedisServer::start();
     let (_, report) = report(&server.url()).await;
-    assert_eq!(keys(&report), ["worst", "checks", "servers"].into());
-    assert_eq!(keys(&report["checks"][0]), ["server", "check", "state", "finding"].into());
-    assert_eq!(keys(&report["servers"][0]), ["server", "rights", "clock_ahead_us", "round_trip_ms"].into());
+    assert_has_the_fields_of_all_releases(&report);
     let checks = report["checks"].as_array().expect("checks").iter();
     let checks: BTreeSet<_> = checks.map(|check| check["check"].as_str().expect("a name")).collect();
     assert_eq!(checks, CHECKS.split(", ").collect());
@@ -167,5 +173,34 @@ async fn a_forbidden_command_that_locks_do_not_need_is_reported_without_a_warnin
             // A busy host can make the round trip slow.
             assert!(check["state"] == "ok" || check["check"] == "round trip", "{check}");
         }
+    }
+}
+
+/// Returns a script that replies like `TIME` on a host whose clock is ahead by this many milliseconds.
+fn time_ahead_by(ahead_ms: i64) -> String {
+    format!(
+        "local time = redis.call('TIME')
+         local micros = time[2] + {ahead_ms} * 1000
+         return {{tostring(time[1] + math.floor(micros / 1e6)), tostring(micros % 1e6)}}"
+    )
+}
+
+#[tokio::test]
+async fn clocks_that_differ_a_lot_are_weak_and_no_failure() {
+    let servers = [(); 3].map(|()| RedisServer::start());
+    for (ahead_ms, expected) in [(600_000, "weak"), (-600_000, "weak"), (3000, "weak"), (100, "ok")] {
+        let script = time_ahead_by(ahead_ms);
+        let proxy = RewritingProxy::to(servers[0].port(), move |words| {
+            if words[0] == b"TIME" { ["EVAL", &script, "0"].map(Vec::from).into() } else { words }
+        })
+        .await;
+        let hosts =
+            [proxy.port(), servers[1].port(), servers[2].port()].map(|port| format!("127.0.0.1:{port}"));
+        let (status, report) = report(&format!("redlock://{}/?restart_delay=0", hosts.join(","))).await;
+        let (state, finding) = check(&report, "clocks");
+        assert_eq!((status, state), (0, expected), "{ahead_ms} ms: {report}");
+        assert_eq!(finding.contains("synchronise them"), expected == "weak", "{finding}");
+        assert!(expected == "ok" || report["worst"] == "weak", "{report}");
+        assert_has_the_fields_of_all_releases(&report);
     }
 }

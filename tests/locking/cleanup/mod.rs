@@ -26,6 +26,7 @@ mod managers;
 mod observed;
 mod panics;
 mod releases;
+mod retry_loops;
 mod runtimes;
 mod slow_releases;
 mod subscribers;

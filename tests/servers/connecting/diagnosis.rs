@@ -257,6 +257,7 @@ async fn what_a_setting_needs_from_the_replicas_is_said() {
     let minute = Duration::from_secs(60);
     for (builder, wants) in [
         (builder().failover_delay(minute), "set `min-replicas-to-write 1`"),
+        (builder().failover_delay(minute), "set `replicas` to at least that number"),
         (builder().replicas(1), "the server has 0 of the 1 replicas"),
     ] {
         let diagnosis = builder.build().unwrap().diagnose().await;
