@@ -14,6 +14,7 @@ mod failover;
 mod holders;
 mod kinds;
 mod load;
+mod lookups;
 mod migration;
 mod refusals;
 mod rejecting_nodes;
@@ -63,15 +64,19 @@ async fn stable_with_replicas() -> RedisCluster {
     let settings = [NO_FAILURE_DETECTION, ["--repl-diskless-sync-delay", "0"]].concat();
     let cluster =
         tokio::task::spawn_blocking(move || RedisCluster::start_with(&settings, true)).await.unwrap();
-    // A replica is only listed once it has replicated a write.
-    let key = format!("lock:{}", cluster.name_at("first-write-", PRIMARY).await);
-    cluster.servers()[PRIMARY].command::<()>(&["SET", &key, "1"]).await;
-    let id = cluster.id_of(REPLICA).await;
+    list_replica_of(&cluster, PRIMARY).await;
+    cluster
+}
+
+/// Makes every node's slot map list the replica of this primary. A replica is only listed once it has replicated a write.
+async fn list_replica_of(cluster: &RedisCluster, primary: usize) {
+    let key = format!("lock:{}", cluster.name_at("first-write-", primary).await);
+    cluster.servers()[primary].command::<()>(&["SET", &key, "1"]).await;
+    let id = cluster.id_of(primary + REPLICA).await;
     for server in cluster.servers() {
         let slots = || server.command::<redis::Value>(&["CLUSTER", "SLOTS"]);
         eventually(MINUTE, async || format!("{:?}", slots().await).contains(&id)).await;
     }
-    cluster
 }
 
 #[track_caller]

@@ -61,6 +61,16 @@ impl RedisCluster {
         self.gates[server][0].close_to([Gate::CLIENTS]);
     }
 
+    /// [Strands](Gate::strand_clients) the clients' open connections to every server.
+    ///
+    /// # Panics
+    ///
+    /// If the cluster has no gates.
+    pub fn strand_clients(&self) {
+        assert!(!self.gates.is_empty(), "the cluster has no gates");
+        self.gates.iter().for_each(|[port, _]| port.strand_clients());
+    }
+
     /// Lets a server execute what clients ask, and keeps its replies and messages to them back.
     ///
     /// # Panics

@@ -2,8 +2,10 @@
 
 use std::{
     collections::HashSet,
+    future::pending,
     io,
     net::{IpAddr, Ipv4Addr, TcpListener as StdListener},
+    pin::pin,
 };
 
 use tokio::{
@@ -25,6 +27,8 @@ pub struct Gate {
 struct State {
     closed_to: HashSet<IpAddr>,
     keeps_replies: bool,
+    /// How often [`Gate::strand_clients`] has been called.
+    strandings: u32,
 }
 
 impl Gate {
@@ -65,6 +69,12 @@ impl Gate {
         self.state.send_modify(|state| state.closed_to = addresses.into_iter().collect());
     }
 
+    /// Stops the open connections of [`CLIENTS`](Self::CLIENTS) without closing them, as a firewall does that has lost its
+    /// state. New connections work.
+    pub fn strand_clients(&self) {
+        self.state.send_modify(|state| state.strandings += 1);
+    }
+
     /// Lets requests pass, and keeps replies and messages to [`CLIENTS`](Self::CLIENTS) back.
     pub fn keep_replies(&self) {
         self.state.send_modify(|state| state.keeps_replies = true);
@@ -80,14 +90,19 @@ impl Gate {
 async fn pass(client: TcpStream, address: IpAddr, server: u16, mut state: watch::Receiver<State>) {
     let (mut opened, seen) = (state.clone(), state.clone());
     let is_closed = |state: &State| state.closed_to.contains(&address);
+    let (mut stranded, strandings) = (state.clone(), state.borrow().strandings);
+    let is_stranded = |state: &State| address == Gate::CLIENTS && state.strandings > strandings;
     let open = async {
         let server = TcpStream::connect((Ipv4Addr::LOCALHOST, server)).await?;
         let _ = (client.set_nodelay(true), server.set_nodelay(true));
         let ((mut requests, to_client), (replies, mut to_server)) =
             (client.into_split(), server.into_split());
+        // Pinned here, so that a stranded connection keeps its sockets.
+        let passing_replies = pin!(pass_replies(replies, to_client, seen, address));
         tokio::select! {
             ended = copy(&mut requests, &mut to_server) => ended.map(|_| ()),
-            ended = pass_replies(replies, to_client, seen, address) => ended,
+            ended = passing_replies => ended,
+            true = async { stranded.wait_for(is_stranded).await.is_ok() } => pending().await,
         }
     };
     tokio::select! {
