@@ -32,7 +32,7 @@ fn bash(script: &str) -> (bool, String) {
 }
 
 #[test]
-fn the_report_ends_with_the_names_of_skipped_and_failed_tests_and_the_counts() {
+fn the_report_has_the_output_of_failed_tests_and_ends_with_the_names_and_the_counts() {
     fs::create_dir_all(scratch()).unwrap();
     fs::write(format!("{}/sample.rs", scratch()), TESTS).unwrap();
     assert_eq!(bash(r#"rustc --test "$scratch/sample.rs" --out-dir "$scratch""#), (true, String::new()));
@@ -53,7 +53,10 @@ FAILED: sample fails_with_redis
 2 passed, 4 failed, 1 skipped
 ";
     let (has_passed, output) = run("");
-    assert!(!has_passed && output.contains("the cause") && output.ends_with(ending), "{output}");
+    assert!(!has_passed && output.ends_with(ending), "{output}");
+    let (while_running, report) = output.split_once("The last lines").expect(&output);
+    assert!(while_running.contains("the cause"), "{output}");
+    assert!(report.contains("---- sample fails\n") && report.contains("the cause"), "{output}");
     let (has_passed, output) = run("passes");
     assert!(has_passed && output.ends_with("\n2 passed, 0 failed, 1 skipped\n"), "{output}");
     assert!(!run("no_such_test").0);
