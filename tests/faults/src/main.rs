@@ -20,7 +20,8 @@ use faults::{
 const USAGE: &str = "`simulate`, `threads memory|redis`, `quorum`, `soak one|quorum|cluster|sentinel`, `partitions` (on Linux) and `broken`";
 
 fn main() -> ExitCode {
-    let mut options = Options::new(std::env::args().skip(1));
+    let words: Vec<_> = std::env::args().skip(1).collect();
+    let mut options = Options::new(words.iter().cloned());
     let result = match options.word().as_deref() {
         Some("simulate") => simulate(options),
         Some("threads") => run_threads(options),
@@ -32,9 +33,13 @@ fn main() -> ExitCode {
         // Not for users: the processes that a soak starts.
         #[cfg(target_os = "linux")]
         Some("partitions-in-sandbox") => run_partitions(options, soak::partitions::run_in_sandbox),
-        Some("worker") => {
-            in_runtime(soak::work(&std::env::args().skip(2).collect::<Vec<_>>())).map(|()| true)
+        #[cfg(target_os = "linux")]
+        Some("partitions-client") => in_runtime(soak::partitions::work(&words[1..])).map(|()| true),
+        #[cfg(target_os = "linux")]
+        Some("partitions-check") => {
+            in_runtime(soak::partitions::check_settings(&options.word().unwrap_or_default())).map(|()| true)
         }
+        Some("worker") => in_runtime(soak::work(&words[1..])).map(|()| true),
         _ => Err(format!("the first word is one of {USAGE}").into()),
     };
     match result {

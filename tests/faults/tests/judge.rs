@@ -25,16 +25,17 @@ fn token(token: u64, asked: u64, from: u64) -> Held {
 #[test]
 fn a_correct_history_is_clean() {
     let other = Held { key: 1, ..held(5, 15) };
-    assert_eq!(judge(&[held(20, 30), held(0, 10), held(10, 20), other, held(12, 12)], &[]), [""; 0]);
+    assert_eq!(judge(&[held(20, 30), held(0, 10), held(10, 20), other, held(12, 12)], &[]), []);
     // The tokens of calls that were made at the same time may come in either order, and 0 is none.
-    assert_eq!(judge(&[token(1, 0, 4), token(3, 5, 20), token(2, 5, 30), token(0, 40, 50)], &[]), [""; 0]);
+    assert_eq!(judge(&[token(1, 0, 4), token(3, 5, 20), token(2, 5, 30), token(0, 40, 50)], &[]), []);
 }
 
 #[test]
 fn every_overlap_of_a_long_section_is_found() {
     let found = judge(&[held(0, 100), held(10, 20), held(30, 40), held(99, 110), held(110, 120)], &[]);
     assert_eq!(found.len(), 3);
-    assert!(found.iter().all(|found| found.starts_with("two holders")), "{found:?}");
+    assert!(found.iter().all(|found| found.text.starts_with("two holders")), "{found:?}");
+    assert_eq!((found[1].key, &found[1].times[..]), (0, &[0, 30][..]));
 }
 
 #[test]
@@ -45,7 +46,7 @@ fn a_reader_may_overlap_readers_but_no_writer() {
     assert_eq!([held(0, 11), held(40, 45), held(0, 60)].map(found), [1, 1, 2]);
 
     let loss = Forgotten { key: 0, from: 35, to: 36, noticed: 60 };
-    assert_eq!(judge_readers(&readers, &[held(40, 45)], &[loss]), [""; 0]);
+    assert_eq!(judge_readers(&readers, &[held(40, 45)], &[loss]), []);
 }
 
 #[test]
@@ -146,6 +147,17 @@ fn work_may_be_repeated_only_with_a_documented_reason() {
 
     let loss = |from| [Forgotten { key: 0, from, to: from, noticed: from + 5 }];
     assert_eq!([0, 40, 60].map(|from| found([run(10), run(50)], &[], &loss(from))), [1, 0, 1]);
+}
+
+#[test]
+fn a_failover_only_excuses_records_that_the_old_primary_may_not_have_replicated() {
+    let found = |from, noticed| {
+        let unreplicated = Forgotten { key: 0, from, to: from, noticed };
+        once::judge_with_failovers(&[run(10), run(80)], &[], &[], &[unreplicated]).len()
+    };
+    assert_eq!([found(0, 15), found(25, 60)], [0, 0]);
+    assert_eq!(found(35, 60), 1, "the record was stored and replicated earlier");
+    assert_eq!(found(0, 5), 1, "the new primary has stored the record");
 }
 
 #[test]

@@ -81,7 +81,7 @@ async fn sections_of_several_processes_never_overlap() {
         sections.entry(line).and_modify(|section| section.to = at).or_insert(begun);
     }
     let sections: Vec<_> = sections.into_values().collect();
-    assert_eq!(judge(&sections, &[]), [""; 0]);
+    assert_eq!(judge(&sections, &[]), []);
     let ended = sections.iter().filter(|section| section.to > section.from).count();
     assert_eq!(ended, PROCESSES * TASKS * SECTIONS, "no section is lost");
     assert_eq!(server.keys().await, [""; 0]);

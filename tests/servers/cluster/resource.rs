@@ -42,7 +42,7 @@ impl Resource {
             // While a failover is under way it may not be answered. It then goes on in the background.
             let _ = guard.release().await;
         }
-        assert_eq!(judge(&self.0.lock().unwrap(), &[]), [""; 0], "{name}");
+        assert_eq!(judge(&self.0.lock().unwrap(), &[]), [], "{name}");
     }
 
     /// How often the key was held.

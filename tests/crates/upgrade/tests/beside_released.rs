@@ -101,7 +101,7 @@ struct Ended {
 /// waited no longer than this.
 fn keep_the_promises(services: &[Ended], longest: Duration) {
     let held: Vec<_> = services.iter().flat_map(|service| &service.calls).map(|(held, _)| *held).collect();
-    let mut broken = judge(&held, &[]);
+    let mut broken: Vec<_> = judge(&held, &[]).into_iter().map(|found| found.text).collect();
     for (number, Ended { version, is_fine, calls }) in services.iter().enumerate() {
         if !is_fine {
             broken.push(format!("{version:?} service {number} failed"));
@@ -199,7 +199,7 @@ fn a_large_semaphore_keeps_its_limit_beside_released_services_with_64_permits() 
 
     // Each permit is judged as a lock, so the limit holds if no number is too high.
     let held: Vec<_> = ended.iter().flat_map(|service| &service.calls).map(|(held, _)| *held).collect();
-    assert_eq!(judge(&held, &[]), [""; 0]);
+    assert_eq!(judge(&held, &[]), []);
     let permits: BTreeSet<_> = held.iter().map(|held| held.key).collect();
     assert_eq!(permits, (0..LIMIT.into()).collect());
     for Ended { version, is_fine, calls } in &ended {

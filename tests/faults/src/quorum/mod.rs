@@ -193,7 +193,7 @@ fn report(Seen { grants, breaks, mut violations }: Seen, world: &World) -> Repor
     if world.heals_broken.load(Ordering::Relaxed) {
         violations.push("a node has taken a lease again that it was told to break".to_owned());
     }
-    violations.extend(judge(&held, &[]));
+    violations.extend(judge(&held, &[]).into_iter().map(|found| found.text));
     let heals = world.heals.load(Ordering::Relaxed);
     let counts = vec![("grants", grants.len() as u64), (HEALS, heals), (TOLD, told)];
     Report { violations, counts, ..Report::default() }

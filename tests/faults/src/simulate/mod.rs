@@ -147,7 +147,8 @@ pub fn play(plan: &Plan, in_words: bool) -> History {
     bounds::judge(history);
     let (readers, writers) = (history.held_by_readers(), history.held());
     let overlaps = [judge::judge(&writers, &[]), judge::judge_readers(&readers, &writers, &[])].concat();
-    for found in overlaps.into_iter().chain(history.judge_once()).chain(history.judge_waiting()) {
+    let overlaps = overlaps.into_iter().map(|found| found.text);
+    for found in overlaps.chain(history.judge_once()).chain(history.judge_waiting()) {
         history.violated(found);
     }
     for name in unknown {

@@ -2,30 +2,33 @@
 
 use super::{
     calls::SEVERAL_KEYS,
-    load::{FEW_PERMITS, Load, PERMITS},
+    load::{FEW_PERMITS, FIRST_EXTRA_KEY, Load, PERMITS},
     record::Record,
 };
-use crate::judge::{Forgotten, judge, judge_readers, judge_terms, once};
+use crate::judge::{Forgotten, Violation, judge, judge_readers, judge_terms, once};
 
-/// Returns each violation in the record. `at_peace` is the time at which the last fault ended.
-pub(super) fn violations(record: &Record, load: Load, at_peace: u64) -> Vec<String> {
+/// Returns each violation in the record.
+pub(super) fn violations(record: &Record, load: Load) -> Vec<Violation> {
     let forgotten = with_permits(&record.forgotten, load);
     let mut found = record.broken.clone();
     found.extend(judge(&record.held, &forgotten));
     found.extend(judge_readers(&record.readers, &record.held, &forgotten));
     found.extend(judge_terms(load.leader_key(), &record.terms, &forgotten));
-    let lost = [&record.forgotten[..], &record.lost_records].concat();
-    found.extend(once::judge(&record.runs, &record.skips, &lost));
+    let Record { runs, skips, lost_records, unreplicated, .. } = record;
+    found.extend(once::judge_with_failovers(runs, skips, lost_records, unreplicated));
 
     // Each permit has at most one holder, so only a permit with too high a number could exceed the limit.
-    if let Some(held) = record.held.iter().find(|held| held.key >= load.all_locks()) {
-        found.push(format!("more than {PERMITS} permits were granted: {held:?}"));
+    if let Some(held) =
+        record.held.iter().find(|held| (load.all_locks()..FIRST_EXTRA_KEY).contains(&held.key))
+    {
+        let text = format!("more than {PERMITS} permits were granted: {held:?}");
+        found.push(Violation { key: held.key, times: vec![held.from], text });
     }
-    found.extend(missing_grants(record, load, at_peace));
     found
 }
 
-/// Returns the locks that nobody has acquired since `at_peace`, and the [missing events](missing_events).
+/// Returns the locks that nobody has acquired since the last fault ended at `at_peace`, and the
+/// [missing events](missing_events).
 pub(super) fn missing_grants(record: &Record, load: Load, at_peace: u64) -> Vec<String> {
     let mut found = Vec::new();
     // The higher permits of both kinds are only used while the semaphore is nearly full, which a slow host prevents.

@@ -1,8 +1,25 @@
 //! The keys of a soak, and how the workers lock them.
 
+use std::time::Duration;
+
 /// The two limits with which calls use the semaphore's key. The larger one needs Redis's permit set.
 pub(super) const FEW_PERMITS: u64 = 3;
 pub(super) const PERMITS: u64 = 72;
+
+/// Keys from this number on are only used by the partition test's additional tasks.
+pub(super) const FIRST_EXTRA_KEY: u64 = 100_000;
+/// Keys from this number on are jobs, whose completion records outlast the test.
+pub(super) const FIRST_JOB_KEY: u64 = 1_000_000;
+
+/// Returns the lock key with this number.
+pub(super) fn name(key: u64) -> String {
+    format!("soak:{key}")
+}
+
+/// Returns the window of a key with `once`. Except for jobs, it is short enough for several runs in a short soak.
+pub(super) fn window(key: u64) -> Duration {
+    if key >= FIRST_JOB_KEY { Duration::from_secs(3600) } else { Duration::from_millis(700) }
+}
 
 /// What the workers lock. All times are in ms.
 ///

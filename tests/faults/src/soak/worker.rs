@@ -37,12 +37,8 @@ fn kinds_of_tasks(load: Load) -> Vec<Kind> {
 /// Returns the command with which `program` runs [`work`].
 pub(super) fn command(program: &Path, url: &str, record: &Path, seed: u64, load: Load) -> Command {
     let mut command = Command::new(program);
-    command
-        .args(["worker", url])
-        .arg(record)
-        .arg(seed.to_string())
-        .args(load.to_words())
-        .stdin(Stdio::piped());
+    command.arg("worker");
+    Worker::configure(&mut command, url, record, seed, load);
     command
 }
 
@@ -51,25 +47,53 @@ pub(super) fn command(program: &Path, url: &str, record: &Path, seed: u64, load:
 /// # Errors
 /// The record cannot be written, or a word is missing.
 pub async fn work(words: &[String]) -> Outcome<()> {
-    let [url, record, numbers @ ..] = words else { return Err("a URL and a record are missing".into()) };
-    let numbers: Vec<u64> = numbers.iter().map(|word| word.parse()).collect::<Result<_, _>>()?;
-    let (&seed, numbers) = numbers.split_first().ok_or("the seed is missing")?;
-    let load = Load::from_numbers(numbers).ok_or("the load is incomplete")?;
-    let (locks, is_over) = (LockManager::builder().url(url).build()?, Arc::new(AtomicBool::new(false)));
-    let mut tasks = tokio::task::JoinSet::new();
-    for (task, kind) in (0..).zip(kinds_of_tasks(load)) {
-        let (locks, is_over, chance) = (locks.clone(), Arc::clone(&is_over), Chance::new(seed, task));
-        let log = Log::open(Path::new(record))?;
-        tasks.spawn(async move { take_locks(&locks, &is_over, &log, chance, load, kind).await });
+    Worker::from_words(words)?.run().await
+}
+
+/// What the tasks of a worker share.
+#[derive(Clone)]
+pub(super) struct Worker {
+    pub(super) locks: LockManager,
+    pub(super) log: Arc<Log>,
+    pub(super) seed: u64,
+    pub(super) load: Load,
+}
+
+impl Worker {
+    /// Gives a command the arguments and the standard input of a worker.
+    pub(super) fn configure(command: &mut Command, url: &str, record: &Path, seed: u64, load: Load) {
+        command.arg(url).arg(record).arg(seed.to_string()).args(load.to_words()).stdin(Stdio::piped());
     }
-    tokio::task::spawn_blocking(|| std::io::stdin().read_to_end(&mut Vec::new())).await??;
-    is_over.store(true, Ordering::Relaxed);
-    for result in tasks.join_all().await {
-        result?;
+
+    /// The reverse of [`configure`](Self::configure).
+    pub(super) fn from_words(words: &[String]) -> Outcome<Self> {
+        let [url, record, numbers @ ..] = words else { return Err("a URL and a record are missing".into()) };
+        let numbers: Vec<u64> = numbers.iter().map(|word| word.parse()).collect::<Result<_, _>>()?;
+        let (&seed, numbers) = numbers.split_first().ok_or("the seed is missing")?;
+        let load = Load::from_numbers(numbers).ok_or("the load is incomplete")?;
+        let (locks, log) = (LockManager::builder().url(url).build()?, Log::open(Path::new(record))?);
+        Ok(Self { locks, log: Arc::new(log), seed, load })
     }
-    // The release of an acquire that was never answered is tried for a minute.
-    let _ = timeout(Duration::from_secs(3), locks.shutdown()).await;
-    Ok(())
+
+    /// Works until the standard input ends.
+    pub(super) async fn run(&self) -> Outcome<()> {
+        let is_over = Arc::new(AtomicBool::new(false));
+        let mut tasks = tokio::task::JoinSet::new();
+        for (task, kind) in (0..).zip(kinds_of_tasks(self.load)) {
+            let (Self { locks, log, seed, load }, is_over) = (self.clone(), Arc::clone(&is_over));
+            tasks.spawn(async move {
+                take_locks(&locks, &is_over, &log, Chance::new(seed, task), load, kind).await
+            });
+        }
+        tokio::task::spawn_blocking(|| std::io::stdin().read_to_end(&mut Vec::new())).await??;
+        is_over.store(true, Ordering::Relaxed);
+        for result in tasks.join_all().await {
+            result?;
+        }
+        // The release of an acquire that was never answered is tried for a minute.
+        let _ = timeout(Duration::from_secs(3), self.locks.shutdown()).await;
+        Ok(())
+    }
 }
 
 async fn take_locks(

@@ -1,6 +1,6 @@
 //! Judges calls with `once` and `replay`: completed work is not repeated, and a replayed result is the stored one.
 
-use super::Forgotten;
+use super::{Forgotten, Violation};
 
 /// One execution of a locked function with `once`. All times are of one clock, in any unit.
 #[derive(Clone, Copy, Debug, Default)]
@@ -37,14 +37,29 @@ pub struct Skip {
 /// The documented exceptions are accepted. Work may be repeated if its record is not known to have been
 /// stored, or if the server may have `lost` the record or the lease.
 #[must_use]
-pub fn judge(runs: &[Run], skips: &[Skip], lost: &[Forgotten]) -> Vec<String> {
-    let may_be_lost = |run: &Run, until: u64| {
-        lost.iter().any(|loss| loss.key == run.key && loss.from <= until && loss.noticed >= run.started)
-    };
+pub fn judge(runs: &[Run], skips: &[Skip], lost: &[Forgotten]) -> Vec<Violation> {
+    judge_with_failovers(runs, skips, lost, &[])
+}
+
+/// Like [`judge`], with times in which a primary may not have replicated its writes before a failover. Unlike a loss, such a
+/// time does not excuse a record that was stored earlier.
+#[must_use]
+pub fn judge_with_failovers(
+    runs: &[Run],
+    skips: &[Skip],
+    lost: &[Forgotten],
+    unreplicated: &[Forgotten],
+) -> Vec<Violation> {
     // A replay also proves that the record was stored.
     let stored_by = |run: &Run| {
         let replays = skips.iter().filter(|skip| skip.key == run.key && skip.replayed == Some(run.id));
         replays.map(|skip| skip.returned).chain(run.confirmed).min()
+    };
+    let may_be_lost = |run: &Run, until: u64| {
+        let affects =
+            |loss: &&Forgotten| loss.key == run.key && loss.from <= until && loss.noticed >= run.started;
+        lost.iter().any(|loss| affects(&loss))
+            || unreplicated.iter().filter(affects).any(|loss| stored_by(run).is_none_or(|at| at >= loss.from))
     };
     let stored: Vec<_> = runs.iter().filter_map(|run| Some((run, run.succeeded?, stored_by(run)?))).collect();
 
@@ -54,7 +69,8 @@ pub fn judge(runs: &[Run], skips: &[Skip], lost: &[Forgotten]) -> Vec<String> {
         let protected_from = if first.confirmed.is_some() { first.started } else { stored_by };
         for later in runs.iter().filter(|run| run.key == first.key && run.started > protected_from) {
             if later.started < succeeded + first.window && !may_be_lost(first, later.started) {
-                found.push(format!("completed work was repeated: {first:?} and {later:?}"));
+                let text = format!("completed work was repeated: {first:?} and {later:?}");
+                found.push(Violation { key: first.key, times: vec![first.started, later.started], text });
             }
         }
     }
@@ -65,7 +81,8 @@ pub fn judge(runs: &[Run], skips: &[Skip], lost: &[Forgotten]) -> Vec<String> {
                 && skip.replayed.is_none_or(|id| id == run.id)
         };
         let Some(source) = runs.iter().find(explains) else {
-            found.push(format!("a call was skipped without a matching successful run: {skip:?}"));
+            let text = format!("a call was skipped without a matching successful run: {skip:?}");
+            found.push(Violation { key: skip.key, times: vec![skip.started], text });
             continue;
         };
         let newer = stored.iter().find(|(run, succeeded, stored_by)| {
@@ -77,7 +94,8 @@ pub fn judge(runs: &[Run], skips: &[Skip], lost: &[Forgotten]) -> Vec<String> {
             && skip.replayed.is_some()
             && !may_be_lost(source, skip.returned)
         {
-            found.push(format!("an outdated result was replayed: {skip:?} after {newer:?}"));
+            let text = format!("an outdated result was replayed: {skip:?} after {newer:?}");
+            found.push(Violation { key: skip.key, times: vec![newer.started, skip.started], text });
         }
     }
     found

@@ -78,6 +78,6 @@ impl History {
         let losses = self.cuts.iter().flat_map(|&at| {
             (0..KEYS as u64).map(move |key| Forgotten { key, from: at, to: at, noticed: u64::MAX })
         });
-        judge(&runs, &self.skips, &losses.collect::<Vec<_>>())
+        judge(&runs, &self.skips, &losses.collect::<Vec<_>>()).into_iter().map(|found| found.text).collect()
     }
 }
