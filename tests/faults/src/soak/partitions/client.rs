@@ -85,10 +85,15 @@ impl Client {
                 held.key == key && held.leased > since
             })?;
         }
-        let (key, ttl) = (long_key(self.index), self.load.ttl * 1000);
-        let is_renewed = |held: &Held| held.key == key && held.to > held.leased.max(since) + ttl;
-        self.wait_for(&format!("keeps {}", name(key)), since, is_renewed)?;
+        self.wait_until_held_for(self.load.ttl, since)?;
         Ok(recovered)
+    }
+
+    /// Waits until this client's long function has kept one lease for `millis` after `since`.
+    pub(super) fn wait_until_held_for(&mut self, millis: u64, since: u64) -> Outcome<()> {
+        let key = long_key(self.index);
+        let has_lasted = |held: &Held| held.key == key && held.to > held.leased.max(since) + millis * 1000;
+        self.wait_for(&format!("keeps {} for {millis} ms", name(key)), since, has_lasted).map(drop)
     }
 
     fn wait_for(&mut self, what: &str, since: u64, is_wanted: impl Fn(&Held) -> bool) -> Outcome<Held> {

@@ -88,7 +88,7 @@ impl Fault {
     ) -> Outcome<Cut> {
         if let (Self::StaleReplicaPromoted, Some(primary)) = (self, targets.primary) {
             let servers = &targets.deployment.groups[targets.group].servers;
-            let replica = &servers[(primary.index + 1) % servers.len()];
+            let replica = &servers[stale_replica(primary, servers.len())];
             make_stale(replica, &servers[primary.index], long_key(targets.client), evidence)?;
         }
         let cut = self.choose_cut(targets, chance);
@@ -126,6 +126,11 @@ impl Fault {
             Self::ClientVanishes => Cut::Unplug(client),
         }
     }
+}
+
+/// Returns the index of the replica that [`Fault::StaleReplicaPromoted`] uses, in a group of this many servers.
+pub(super) fn stale_replica(primary: &Primary, servers: usize) -> usize {
+    (primary.index + 1) % servers
 }
 
 /// Cuts a replica off from its primary until it lacks the lease of `key`, and makes it Sentinel's first choice.

@@ -8,7 +8,7 @@
 //! - Probes lock keys that nobody has used before. They show when the library grants locks, regardless of other holders.
 //! - Jobs keep arriving, and their completion records outlast every fault.
 
-use std::{io, ops::Range, time::Duration};
+use std::{io, ops::Range, process, time::Duration};
 
 use tokio::{task::JoinSet, time::sleep};
 
@@ -78,8 +78,11 @@ pub async fn work(words: &[String]) -> Outcome<()> {
     }
     tokio::select! {
         result = worker.run() => result,
-        // These tasks only end by failing.
-        Some(result) = tasks.join_next() => Ok(result??),
+        // These tasks only end by failing. After a return, the runtime would wait for the worker's read of its input.
+        Some(result) = tasks.join_next() => {
+            eprintln!("a client's task has failed: {result:?}");
+            process::exit(1)
+        }
     }
 }
 
