@@ -187,7 +187,9 @@ fn time_ahead_by(ahead_ms: i64) -> String {
 
 #[tokio::test]
 async fn clocks_that_differ_a_lot_are_weak_and_no_failure() {
-    let servers = [(); 3].map(|()| RedisServer::start());
+    // Nothing else is weak about these servers.
+    let servers =
+        [(); 3].map(|()| RedisServer::start_with(&["--appendonly", "yes", "--appendfsync", "always"]));
     for (ahead_ms, expected) in [(600_000, "weak"), (-600_000, "weak"), (3000, "weak"), (100, "ok")] {
         let script = time_ahead_by(ahead_ms);
         let proxy = RewritingProxy::to(servers[0].port(), move |words| {
