@@ -107,6 +107,14 @@ fn the_default_features_do_not_depend_on_tokio_postgres() {
     assert_eq!(compiled_drivers(&[]), ["redis"]);
 }
 
+/// Only `prefork` turns this feature on, to test that distlock is safe with it.
+#[test]
+fn no_other_package_turns_on_the_fast_rng_of_uuid() {
+    let others = ["tree", "--locked", "--workspace", "--exclude", "prefork", "--all-features"];
+    let features = cargo(&[&others[..], &["--invert", "uuid", "--depth", "0", "--format", "{f}"]].concat());
+    assert!(features.contains("v4") && !features.contains("fast-rng"), "{features}");
+}
+
 #[test]
 fn a_program_compiles_few_crates_for_distlock() {
     let crates = compiled_crates("distlock", &[]);

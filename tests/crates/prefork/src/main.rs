@@ -6,6 +6,7 @@
 //! With `guard`, it prints what an inherited guard reports in a child.
 //! With `logging`, it prints what a child and its parent log when they drop a locked function.
 //! With `election`, it prints whether a child and its parent cancel a leader's token.
+//! With `contend`, it prints whether workers that share a label exclude each other while they wait for one key.
 //! With `shortage`, it prints whether children exit that can open no file, or start no thread.
 
 use std::time::Duration;
@@ -13,6 +14,7 @@ use std::time::Duration;
 use distlock::{Key, LockManager, OwnerToken, Store, store::FileStore};
 use tokio::runtime::{Builder, Runtime};
 
+mod contend;
 mod election;
 mod guard;
 mod inherited;
@@ -26,6 +28,7 @@ fn main() {
     let url = std::env::args().nth(1).expect("the URL of a store");
     match std::env::args().nth(2).as_deref() {
         Some("store") => println!("the parent's file is still locked: {}", presence_outlasts_a_child(&url)),
+        Some("contend") => println!("no sections overlapped: {}", contend::workers_take_turns(&url)),
         Some("guard") => guard::report(&url),
         Some("logging") => logging::report(&url),
         Some("election") => election::report(&url),

@@ -26,6 +26,16 @@ fn children_of_a_fork_exclude_each_other() {
 }
 
 #[test]
+fn children_with_one_label_exclude_each_other_although_they_inherit_a_uuid_generator() {
+    let (server, directory) = (RedisServer::start(), TempDir::new());
+    let mut program = Command::new(env!("CARGO_BIN_EXE_prefork"));
+    program.args([&server.url_with_long_timeouts(), "contend"]).current_dir(directory.path());
+    let output = program.output().unwrap();
+    let (text, errors) = (String::from_utf8(output.stdout).unwrap(), output.stderr);
+    assert_eq!(text, "no sections overlapped: true\n", "{}", String::from_utf8_lossy(&errors));
+}
+
+#[test]
 fn the_child_of_a_fork_ends_no_lease_of_its_parent() {
     prints(&[], "the parent's lock outlasted its child: true");
 }
