@@ -4,7 +4,7 @@ use std::{
     future::pending,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering::SeqCst},
+        atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst},
     },
     time::Duration,
 };
@@ -17,7 +17,7 @@ use test_support::{RedisServer, eventually, in_time};
 use tokio::time::{sleep, timeout};
 
 use super::{A_DAY, SOON};
-use crate::long_timeouts;
+use crate::{events::recorder::Recorder, long_timeouts};
 
 const TTL: Duration = Duration::from_secs(30);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -30,6 +30,10 @@ struct Link {
     is_cut: AtomicBool,
     /// Delays each acquire on its way to the store by a minute.
     delays_acquires: AtomicBool,
+    /// Cuts the link after the next completion record has reached the store, and before its reply.
+    loses_a_reply: AtomicBool,
+    /// How many completion records have reached the store.
+    records_written: AtomicUsize,
 }
 
 impl Link {
@@ -77,7 +81,14 @@ impl Store for Link {
         lasts: Duration,
         result: &str,
     ) -> StoreFuture<bool> {
-        self.send(self.store.mark_done(key, owner, ttl, lasts, result))
+        self.records_written.fetch_add(usize::from(!self.is_cut.load(SeqCst)), SeqCst);
+        let write = self.send(self.store.mark_done(key, owner, ttl, lasts, result));
+        self.is_cut.fetch_or(self.loses_a_reply.swap(false, SeqCst), SeqCst);
+        let reply = self.send(Box::pin(async { Ok(()) }));
+        Box::pin(async {
+            let is_recorded = write.await?;
+            reply.await.map(|()| is_recorded)
+        })
     }
 }
 
@@ -154,6 +165,18 @@ async fn the_record_lasts_for_the_rest_of_its_window_and_is_stored_only_once() {
     assert!(setup.other.forget("k").await.unwrap());
     sleep(MINUTE).await;
     assert_eq!(setup.record().await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_record_whose_reply_was_lost_is_not_written_again() {
+    let (recorder, _subscriber) = Recorder::start();
+    let setup = Setup::new();
+    let guard = setup.worker.lock("k").once(A_DAY).acquire().await.unwrap();
+    setup.link.loses_a_reply.store(true, SeqCst);
+    guard.release().await.unwrap_err();
+    setup.end_outage().await;
+    assert!(recorder.has("completion recorded in the background"));
+    assert_eq!(setup.link.records_written.load(SeqCst), 1);
 }
 
 #[tokio::test(start_paused = true)]

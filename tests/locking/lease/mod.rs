@@ -26,6 +26,7 @@ mod once_in_doubt;
 mod once_lost_early;
 mod renewal;
 mod several_keys;
+mod unconfirmed_records;
 
 /// The limit for anything that should happen promptly. It is shorter than the default TTL.
 const SOON: Duration = Duration::from_secs(20);
