@@ -1,9 +1,9 @@
 //! What is logged shows no owner token.
 
-use std::time::Duration;
+use std::{sync::Mutex, time::Duration};
 
 use distlock::Release;
-use test_support::{RedisServer, eventually, in_time};
+use test_support::{PostgresServer, RedisServer, eventually, in_time};
 
 use super::{SOON, recorder::Recorder, run};
 use crate::long_timeouts;
@@ -60,4 +60,40 @@ fn no_event_and_no_span_shows_an_owner_token() {
     for owner in &owners {
         assert!(!all.contains(owner), "{owner} in {all}");
     }
+}
+
+/// Keeps the records of the `log` crate, which `tracing_subscriber::fmt::init` also prints.
+struct Lines(Mutex<String>);
+
+impl log::Log for Lines {
+    fn enabled(&self, _: &log::Metadata<'_>) -> bool {
+        true
+    }
+
+    fn log(&self, record: &log::Record<'_>) {
+        let line = format!("{}\n", record.args());
+        self.0.lock().unwrap().push_str(&line);
+    }
+
+    fn flush(&self) {}
+}
+
+#[tokio::test]
+async fn the_postgres_driver_logs_no_owner_token() {
+    // No other test of this binary sets a logger, or depends on having none.
+    static LINES: Lines = Lines(Mutex::new(String::new()));
+    log::set_logger(&LINES).unwrap();
+    log::set_max_level(log::LevelFilter::Trace);
+    let server = PostgresServer::start();
+    let locks = long_timeouts::connect(server.url()).await.unwrap();
+    let guard = locks.lock("k").acquire().await.unwrap();
+    let query = "SELECT split_part(owner, ' ', 1) FROM distlock.leases";
+    let owner: String = server.client().await.query_one(query, &[]).await.unwrap().get(0);
+    guard.renew().await.unwrap();
+    guard.release().await.unwrap();
+    log::set_max_level(log::LevelFilter::Off);
+
+    let lines = LINES.0.lock().unwrap();
+    assert!(lines.contains("distlock.acquire_alone"), "{lines}");
+    assert_eq!(lines.lines().find(|line| line.contains(&owner)), None);
 }
