@@ -2,7 +2,7 @@
 
 use std::{sync::atomic::Ordering, thread, time::Duration};
 
-use distlock::LockManager;
+use distlock::{LockManager, MemoryStore};
 use test_support::RedisServer;
 use tokio::time::{advance, sleep};
 
@@ -108,5 +108,31 @@ fn a_server_whose_clock_has_stepped_shows_as_drift() {
         let second = locks.lock("k").fenced().acquire().await.unwrap();
         let drift = second.health().drift.expect("two readings");
         assert!(drift > 1.0, "an hour within moments: {drift}");
+    });
+}
+
+#[test]
+fn a_body_that_awaits_is_no_pause() {
+    run_paused(async {
+        let guard = LockManager::in_memory().lock("k").acquire().await.unwrap();
+        guard.run(sleep(SECOND * 5)).await.unwrap();
+        let pause = guard.health().longest_pause;
+        assert!(pause < SECOND, "{pause:?}");
+    });
+}
+
+#[test]
+fn a_guard_with_several_keys_shows_the_longest_pause_of_any_key() {
+    run_paused(async {
+        let locks = LockManager::builder().store(MemoryStore::new()).ttl(SECOND * 60).build().unwrap();
+        let holder = locks.lock("b").acquire().await.unwrap();
+        let call = tokio::spawn(locks.lock_all(["a", "b"]).wait_forever().acquire());
+        sleep(SECOND).await;
+        // The call only holds the first key during this stall.
+        advance(SECOND * 45).await;
+        sleep(SECOND).await;
+        holder.release().await.unwrap();
+        let pause = call.await.unwrap().unwrap().health().longest_pause;
+        assert!(pause >= SECOND * 25, "{pause:?}");
     });
 }

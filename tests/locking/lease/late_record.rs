@@ -187,6 +187,7 @@ async fn nothing_is_recorded_after_the_window_or_after_five_minutes() {
         sleep(outage).await;
         setup.end_outage().await;
         assert_eq!(setup.record().await, None);
+        assert_eq!(setup.link.records_written.load(SeqCst), 0);
     }
 }
 
@@ -287,4 +288,13 @@ async fn a_cached_result_does_not_come_back_after_a_writer_has_invalidated_it() 
     writer.release().await.unwrap();
     setup.end_outage().await;
     assert_eq!(setup.record().await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_force_unlock_that_only_the_completion_notices_is_logged_as_a_lost_lock() {
+    let (recorder, _subscriber) = Recorder::start();
+    let setup = Setup::new();
+    let work = async { setup.other.break_lock(&setup.other.inspect("k").await?.unwrap()).await };
+    assert!(setup.worker.lock("k").once(A_DAY).run_once(work).await.unwrap().unwrap());
+    assert!(recorder.has("lock lost"), "{:?}", recorder.take());
 }

@@ -18,6 +18,7 @@ mod holders;
 mod late_record;
 mod leading;
 mod loss;
+mod lost_replies;
 mod mutual_exclusion;
 mod nesting;
 mod no_new_connection;

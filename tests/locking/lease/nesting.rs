@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use distlock::{LockError, LockManager, distributed_lock};
+use distlock::{LockError, LockManager, OnLost, distributed_lock};
 use test_support::in_time;
 use tokio::time::Instant;
 
@@ -89,4 +89,33 @@ async fn a_task_that_a_body_drives_is_not_part_of_its_call_chain() {
     };
     let error = locks.lock("k").run(body).await.unwrap().unwrap_err();
     assert!(matches!(error, LockError::Busy { .. }), "{error}");
+}
+
+#[distributed_lock(key = "detached", detach, locks = locks)]
+async fn lock_in_a_detached_function(locks: LockManager) -> Result<(), LockError> {
+    locks.lock("k").acquire().await.map(drop)
+}
+
+#[tokio::test]
+async fn a_task_that_a_body_drives_does_not_pass_that_call_chain_to_a_detached_function() {
+    let locks = LockManager::in_memory();
+    let body = async {
+        let tasks = tokio::task::LocalSet::new();
+        let other = tasks.spawn_local(lock_in_a_detached_function(locks.clone()));
+        tasks.run_until(other).await.unwrap()
+    };
+    let error = locks.lock("k").run(body).await.unwrap().unwrap_err();
+    assert!(matches!(error, LockError::Busy { .. }), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_function_that_outlives_its_lease_can_lock_the_key_again() {
+    let (locks, ttl) = (LockManager::in_memory(), Duration::from_secs(30));
+    let lock = locks.lock("k").ttl(ttl).renew(false).on_lost(OnLost::Finish);
+    let guard = lock.acquire().await.unwrap();
+    let body = async {
+        tokio::time::sleep(2 * ttl).await;
+        locks.lock("k").acquire().await.map(drop)
+    };
+    guard.run(body).await.unwrap().unwrap();
 }

@@ -160,3 +160,11 @@ async fn a_shutdown_during_the_check_fails_the_call() {
     assert_eq!(call.await.unwrap(), StoreErrorKind::ShutDown);
     assert_eq!(store.grants().len(), 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_shutdown_ends_the_retries_of_a_failing_check() {
+    let locks = Stalling::new(1, true).manager();
+    let call = tokio::spawn(failure(job(&locks).wait_forever()));
+    sleep(TTL / 4).await;
+    let (_, ()) = tokio::join!(async { in_time(TTL / 2, call).await.unwrap() }, locks.shutdown());
+}

@@ -214,3 +214,13 @@ async fn a_task_that_blocks_the_runtime_loses_no_lock() {
     held.release().await.unwrap();
     assert!(renewals(&server).await >= 3);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_manual_renewal_of_a_lost_lease_does_not_keep_the_key() {
+    let (locks, ttl) = (LockManager::in_memory(), Duration::from_secs(30));
+    let guard = locks.lock("job").ttl(ttl).max_hold(ttl / 30).acquire().await.unwrap();
+    tokio::time::sleep(ttl / 2).await;
+    assert_eq!(lost(SOON, guard.renew()).await, LostReason::MaxHold);
+    tokio::time::sleep(ttl * 3 / 4).await;
+    assert_eq!(locks.inspect("job").await.unwrap(), None);
+}
