@@ -203,6 +203,10 @@ async fn an_enclosing_lock_is_only_skipped_if_the_snapshot_cannot_see_it() {
         known_as_lost.renew().await.unwrap_err();
         let newer = take_snapshot(&mut client, level).await;
         assert_eq!(sqlstate(known_as_lost.run(lock.commit(newer)).await.unwrap()), LOST);
+
+        let ticket = known_as_lost.run(async { lock.ticket() }).await.unwrap();
+        let newer = take_snapshot(&mut client, level).await;
+        assert_eq!(sqlstate(newer.execute("SELECT distlock.check($1)", &[&ticket]).await), LOST);
     }
     assert_eq!(db.count("writes").await, 2);
     assert!(lock.is_held());

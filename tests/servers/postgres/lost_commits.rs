@@ -1,6 +1,6 @@
 //! A function can succeed although its work is rolled back or lost. No completion record may hide that from a retry.
 
-use std::{process::Command, sync::Arc};
+use std::{process::Command, sync::Arc, time::Duration};
 
 use axum::{Router, body::Body, http::Request, routing::post};
 use distlock::{IdempotencyLayer, LockError, LockGuard, LockManager, distributed_lock};
@@ -289,6 +289,32 @@ async fn checked_work_is_only_recorded_if_a_restart_cannot_have_lost_it() {
             assert_eq!(db.locks.inspect(&name).await.unwrap().is_some(), is_recorded, "{name}");
         }
     }
+}
+
+#[tokio::test]
+async fn a_restart_prevents_the_record_of_a_caller_whose_callee_has_used_done_ticket() {
+    let mut db = Database::start().await;
+    let (caller, open) = (acquire_once(&db.locks, "caller").await, db.begin(READ_COMMITTED).await);
+    let callee = async {
+        let lock = acquire_once(&db.locks, "callee").await;
+        open.done(&lock.done_ticket()).await.unwrap();
+    };
+    caller.run(callee).await.unwrap();
+    Interruption::Crash.happen(&mut db.server).await;
+    let error = caller.release().await.unwrap_err();
+    assert!(format!("{error:?}").contains("restarted or changed"), "{error:?}");
+    assert_eq!(db.locks.inspect("caller").await.unwrap(), None);
+}
+
+#[tokio::test]
+async fn a_job_that_is_cancelled_after_a_checked_chunk_is_not_recorded() {
+    let db = Database::start().await;
+    // The server keeps the lease after `max_hold`, so it would accept the record.
+    let job = db.locks.lock("job").once(LONG).max_hold(Duration::from_secs(1)).acquire().await.unwrap();
+    db.check(&job.ticket()).await.unwrap();
+    in_time(SOON, job.lost()).await;
+    job.release().await.unwrap_err();
+    assert_eq!(db.count("distlock.completions").await, 0);
 }
 
 /// How a job commits one of its chunks.

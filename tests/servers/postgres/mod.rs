@@ -22,6 +22,7 @@ mod incidents;
 mod large_semaphores;
 mod lost_commits;
 mod lost_enclosing_locks;
+mod lost_replies;
 mod nestings;
 mod notifications;
 mod open_transactions;

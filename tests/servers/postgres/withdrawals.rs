@@ -174,6 +174,18 @@ async fn a_release_that_nobody_waits_for_does_not_reorder_a_backlog() {
     assert!(!reorders_a_backlog(|locks| locks.lock("job").release(Release::Background), finish).await);
 }
 
+#[tokio::test]
+async fn a_confirmed_release_does_not_reorder_a_backlog() {
+    let db = Database::start().await;
+    record_grants(&db).await;
+    let breakpoint = Breakpoint::at(&db, "BEFORE INSERT").await;
+    let mut release = Box::pin(db.acquire("job").await.release());
+    assert!((&mut release).now_or_never().is_none());
+    db.wait_for_count("distlock.leases", 0).await;
+    let _in_flight = stall(&db.locks, &breakpoint).await;
+    assert!(!is_reordered_by(&db, &breakpoint, async { release.await.unwrap() }).await);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn callers_that_leave_just_as_their_acquires_are_sent_leave_no_lease() {
     const CALLS: i64 = 2000;
