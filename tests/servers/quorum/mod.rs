@@ -21,6 +21,7 @@ mod restarts;
 mod servers;
 mod standing_runtimes;
 mod successors;
+mod uneven_nodes;
 
 /// Shorter than the default TTL, so that an expiry cannot pass for a release.
 const SOON: Duration = Duration::from_secs(20);
