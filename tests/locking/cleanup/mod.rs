@@ -21,6 +21,7 @@ mod failed_releases;
 mod faulty_store;
 mod faulty_stores;
 mod idle_runtimes;
+mod late_acquires;
 mod late_grants;
 mod managers;
 mod observed;
@@ -29,7 +30,9 @@ mod releases;
 mod retry_loops;
 mod runtimes;
 mod slow_releases;
+mod stalled_runtimes;
 mod subscribers;
+mod unawaited_releases;
 
 /// Longer than any of these tests takes: a key that is gone was released.
 const TTL: Duration = Duration::from_secs(600);
