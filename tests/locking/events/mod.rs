@@ -10,6 +10,7 @@ mod health;
 mod idempotency;
 mod leader_mistakes;
 mod leaders;
+mod losses;
 mod memory;
 mod opened_stores;
 mod outages;

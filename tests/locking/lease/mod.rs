@@ -16,6 +16,7 @@ mod elections;
 mod fencing_counters;
 mod holders;
 mod late_record;
+mod late_renewals;
 mod leading;
 mod loss;
 mod lost_replies;
