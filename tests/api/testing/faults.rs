@@ -66,6 +66,20 @@ async fn all_waiters_of_a_freed_key_are_served() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_writer_or_a_reader_waits_until_the_key_is_freed_and_no_longer() {
+    for is_reader in [false, true] {
+        let (locks, started) = (TestLocks::new(), Instant::now());
+        locks.busy("job");
+        let request = locks.manager().lock("job").wait_forever();
+        let request = if is_reader { request.shared() } else { request };
+        let call = tokio::spawn(request.run(async move { started.elapsed() }));
+        sleep(Duration::from_millis(100)).await;
+        locks.free("job");
+        assert_eq!(call.await.unwrap().unwrap(), Duration::from_millis(100));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn two_test_locks_have_nothing_in_common() {
     let (one, other) = (TestLocks::new(), TestLocks::new());
     one.busy("job");

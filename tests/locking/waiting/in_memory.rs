@@ -104,13 +104,99 @@ fn waiters_of_several_runtimes_are_served_in_the_order_of_arrival() {
 
 #[tokio::test(start_paused = true)]
 async fn a_call_without_wait_does_not_overtake_a_waiter() {
-    let [one, other] = managers();
+    // The second time is just after the waiter's first request has become too old to keep it in the queue.
+    for delay in [MOMENT, Duration::from_millis(3700)] {
+        let [one, other] = managers();
+        let held = one.lock("k").acquire().await.unwrap();
+        let waiter = wait_for(other.lock("k"));
+        sleep(delay).await;
+        held.release().await.unwrap();
+        assert!(one.lock("k").acquire_or_none().await.unwrap().is_none(), "{delay:?}");
+        assert!(gets(waiter).await.is_held());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiter_with_a_short_ttl_keeps_its_position_behind_a_stalled_waiter() {
+    let [one, stalls, other] = managers();
     let held = one.lock("k").acquire().await.unwrap();
+    let mut stalled = pin!(stalls.lock("k").wait_forever().acquire());
+    assert!(stalled.as_mut().now_or_never().is_none());
+    let waiter = wait_for(other.lock("k").ttl(MOMENT * 10));
+    sleep(MOMENT).await;
+    held.release().await.unwrap();
+    sleep(MOMENT * 20).await;
+    stalled.await.unwrap().release().await.unwrap();
+    assert!(one.lock("k").acquire_or_none().await.unwrap().is_none());
+    assert!(gets(waiter).await.is_held());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiter_behind_a_holder_of_its_runtime_keeps_its_position_after_a_force_unlock() {
+    let [one, second, third] = managers();
+    let held = second.lock("k").acquire().await.unwrap();
+    let [holder, waiter] = [(); 2].map(|()| wait_for(one.lock("k")));
+    sleep(MOMENT).await;
+    held.release().await.unwrap();
+    let _held = gets(holder).await;
+    sleep(MOMENT).await;
+    let _later = wait_for(third.lock("k"));
+    sleep(MOMENT).await;
+    assert!(second.break_lock(&second.inspect("k").await.unwrap().unwrap()).await.unwrap());
+    assert!(gets(waiter).await.is_held());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_fenced_waiter_gets_a_token_behind_an_unfair_call_without_an_await() {
+    let [one, other] = managers();
+    let held = other.lock("k").acquire().await.unwrap();
+    tokio::spawn(one.lock("k").fair(false).wait_forever().run(async {}));
+    let fenced = wait_for(one.lock("k").fenced());
+    sleep(MOMENT).await;
+    held.release().await.unwrap();
+    assert!(gets(fenced).await.fencing_token().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reader_starts_as_soon_as_the_writer_ahead_of_it_times_out() {
+    let [one, rival, other] = managers();
+    let _held = one.lock("k").shared().acquire().await.unwrap();
+    let writer = tokio::spawn(rival.lock("k").wait(MOMENT * 10).acquire());
+    sleep(MOMENT).await;
+    let reader = wait_for(other.lock("k").shared());
+    gets(writer).await.unwrap_err();
+    assert!(in_time(MOMENT, reader).await.unwrap().is_held());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reader_and_the_holder_of_a_higher_permit_each_free_their_own_permit() {
+    let locks = LockManager::in_memory();
+    let reader = locks.lock("k").shared().acquire().await.unwrap();
+    locks.lock("k").permits(2).run(async {}).await.unwrap();
+    let higher = locks.lock("k").permits(2).acquire().await.unwrap();
+    assert_eq!(higher.permit(), 1);
+    reader.release().await.unwrap();
+    locks.lock("k").run(async {}).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_waiters_of_a_semaphore_and_their_limit_are_reported_with_permit_0() {
+    let locks = LockManager::in_memory();
+    let _calls = [(); 3].map(|()| wait_for(locks.lock("k").permits(2)));
+    sleep(MOMENT).await;
+    let holders = locks.inspect_all("k").await.unwrap();
+    let reported: Vec<_> = holders.iter().map(|holder| (holder.waiters, holder.permits)).collect();
+    assert_eq!(reported, [(Some(1), Some(2)), (Some(0), None)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiter_that_arrived_before_the_release_is_served_as_soon_as_at_least_ends() {
+    let [one, other] = managers();
+    let held = one.lock("k").at_least(MOMENT * 10).acquire().await.unwrap();
     let waiter = wait_for(other.lock("k"));
     sleep(MOMENT).await;
     held.release().await.unwrap();
-    assert!(one.lock("k").acquire_or_none().await.unwrap().is_none());
-    assert!(gets(waiter).await.is_held());
+    assert!(in_time(MOMENT * 10, waiter).await.unwrap().is_held());
 }
 
 #[tokio::test(start_paused = true)]
@@ -134,16 +220,19 @@ async fn waiters_are_served_as_soon_as_at_least_or_a_lease_ends() {
 
 #[tokio::test(start_paused = true)]
 async fn a_waiter_with_once_returns_at_once_although_another_call_holds_the_key_next() {
-    let [one, refunds, other] = managers();
-    let held = one.lock("k").once(SECOND * 60).acquire().await.unwrap();
-    let refund = wait_for(refunds.lock("k"));
-    sleep(MOMENT).await;
-    let waiter = tokio::spawn(other.lock("k").once(SECOND * 60).wait_forever().acquire());
-    sleep(MOMENT).await;
-    held.release().await.unwrap();
-    let result = in_time(MOMENT, waiter).await.unwrap();
-    assert!(matches!(result, Err(LockError::AlreadyDone { .. })), "{result:?}");
-    assert!(gets(refund).await.is_held());
+    for shares_a_manager in [false, true] {
+        let [one, refunds, other] = managers();
+        let other = if shares_a_manager { refunds.clone() } else { other };
+        let held = one.lock("k").once(SECOND * 60).acquire().await.unwrap();
+        let refund = wait_for(refunds.lock("k"));
+        sleep(MOMENT).await;
+        let waiter = tokio::spawn(other.lock("k").once(SECOND * 60).wait_forever().acquire());
+        sleep(MOMENT).await;
+        held.release().await.unwrap();
+        let result = in_time(MOMENT, waiter).await.unwrap();
+        assert!(matches!(result, Err(LockError::AlreadyDone { .. })), "{result:?}");
+        assert!(gets(refund).await.is_held());
+    }
 }
 
 #[tokio::test(start_paused = true)]

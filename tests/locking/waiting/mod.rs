@@ -38,6 +38,7 @@ mod script;
 mod several_keys;
 mod several_runtimes;
 mod silent_waiters;
+mod slow_requests;
 mod stale_entries;
 mod third_parties;
 mod unfair;

@@ -3,7 +3,7 @@
 //! Most tests poll the waiters and the release by hand, so that each step happens in a fixed order.
 
 use std::{
-    future::poll_fn,
+    future::{pending, poll_fn},
     pin::{Pin, pin},
     task::Poll,
     time::{Duration, Instant},
@@ -11,9 +11,10 @@ use std::{
 
 use distlock::{
     Acquired, Enqueue, HolderId, Key, LockError, LockGuard, LockManager, LockRequest, OwnerToken, Store,
+    distributed_lock,
 };
 use test_support::{RedisServer, eventually, in_time};
-use tokio::{runtime::Builder, task::JoinSet, time::sleep};
+use tokio::{runtime::Builder, sync::oneshot, task::JoinSet, time::sleep};
 
 use super::{SECOND, SOON, gets, manager, own_questions, queue_has, wait_for};
 use crate::long_timeouts;
@@ -139,6 +140,36 @@ async fn a_lease_that_the_background_thread_released_during_the_yield_is_not_pas
     step(&mut next).await;
     rival.release().await.unwrap();
     in_time(SOON, next).await.unwrap().release().await.unwrap();
+}
+
+#[distributed_lock(key = "endless", detach, locks = locks)]
+async fn endless(locks: LockManager, started: oneshot::Sender<()>) -> Result<(), LockError> {
+    started.send(()).unwrap();
+    pending().await
+}
+
+#[tokio::test]
+async fn the_background_thread_does_not_release_a_lease_that_was_passed_on_after_the_yield() {
+    let server = RedisServer::start();
+    let locks = manager(server.url()).await;
+    let (held, [mut next]) = holder_and_waiters(&locks, request(&locks)).await;
+    // A detached function keeps its caller's lease in memory, as an unconfirmed release does.
+    let (started, has_started) = oneshot::channel();
+    let detach = async {
+        tokio::select! {
+            result = endless(locks.clone(), started) => panic!("{result:?}"),
+            _ = has_started => {}
+        }
+    };
+    held.run(detach).await.unwrap();
+    let mut release = pin!(held.release());
+    step(&mut release).await;
+    step(&mut next).await;
+    release.await.unwrap();
+    let held = in_time(SOON, next).await.unwrap();
+    // The background thread takes over a release within 2 s.
+    sleep(SECOND * 5 / 2).await;
+    held.release().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
