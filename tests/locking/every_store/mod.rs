@@ -42,6 +42,7 @@ mod nesting;
 mod once;
 mod operations;
 mod outages;
+mod records_and_holders;
 mod renewal;
 mod trait_example;
 mod waiting;
