@@ -11,7 +11,7 @@ use futures_util::{FutureExt, future::try_join_all};
 use test_support::{TempDir, eventually};
 use tokio::task::unconstrained;
 
-use super::{LONG, TIMEOUT, child, key, open};
+use super::{LONG, TIMEOUT, child, format::install, key, open};
 
 #[tokio::test]
 async fn a_burst_of_completions_needs_few_descriptors() {
@@ -48,13 +48,17 @@ async fn a_lease_is_renewed_and_released_while_the_program_has_no_descriptors() 
         return;
     }
     let directory = TempDir::new();
-    let (store, key, owner) = (open(&directory), key("k"), OwnerToken::random());
+    let (store, damaged, key, owner) = (open(&directory), key("job"), key("k"), OwnerToken::random());
+    install(&directory, "shards/4f", b"");
     store.acquire(&key, &owner, LONG, false).await.unwrap();
     let mut files = Vec::new();
     for _ in 0..3 {
         files.extend(iter::from_fn(|| File::open("/dev/null").ok()));
         assert!(store.renew(&key, &owner, LONG).await.unwrap());
+        // The store must also keep its spare descriptor after an operation has failed.
+        store.acquire(&damaged, &owner, LONG, false).await.unwrap_err();
     }
+    files.extend(iter::from_fn(|| File::open("/dev/null").ok()));
     assert!(store.release(&key, &owner).await.unwrap());
     assert!(!files.is_empty());
 }

@@ -64,7 +64,7 @@ async fn both_work_after_a_failed_read_of_one_file() {
     if let Some(url) = Child::url() {
         // `strace` fails the first read of each thread, and only the store's worker runs this call.
         let locks = builder(&url).build().unwrap();
-        locks.lock("first").wait(TIMEOUT).run(async {}).await.unwrap();
+        mem::forget(locks.lock("first").wait(TIMEOUT).acquire().await.unwrap());
         return exit_as_holder(locks).await;
     }
     for file in ["/proc/self/mountinfo", "/proc/sys/kernel/random/boot_id"] {
@@ -77,6 +77,26 @@ async fn both_work_after_a_failed_read_of_one_file() {
             Child(strace).run(test, &directory.lock_url());
             assert!(fs::read_to_string(trace).unwrap().contains("(INJECTED)"), "{file}");
             assert_takeover_and_reservation(&directory).await;
+            builder(&directory.lock_url()).build().unwrap().lock("first").run(async {}).await.unwrap();
         }
     }
+}
+
+/// A store tests its new file in `alive/` with its second `flock`, and an error there says nothing about the file system.
+#[tokio::test]
+async fn both_work_after_a_failed_test_of_the_file_locks() {
+    if let Some(url) = Child::url() {
+        let locks = builder(&url).build().unwrap();
+        locks.lock("first").run(async {}).await.unwrap();
+        return exit_as_holder(locks).await;
+    }
+    let directory = TempDir::new();
+    let (mut strace, trace) = (Command::new("strace"), directory.path().join("trace"));
+    strace.args(["-f", "-e", "trace=flock", "-e", "inject=flock:error=ENOMEM:when=2", "-o"]);
+    strace.arg(&trace).arg(env::current_exe().unwrap());
+    let test = concat!(module_path!(), "::both_work_after_a_failed_test_of_the_file_locks");
+    Child(strace).run(test, &directory.lock_url());
+    let trace = fs::read_to_string(trace).unwrap();
+    assert!(trace.lines().any(|call| call.contains("LOCK_SH") && call.contains("(INJECTED)")), "{trace}");
+    assert_takeover_and_reservation(&directory).await;
 }

@@ -28,6 +28,7 @@ macro_rules! in_child_on {
 
 mod background_thread;
 mod elections;
+mod file_cleaners;
 mod file_takeover;
 mod file_threads;
 #[path = "../../support/shortage.rs"]
