@@ -107,6 +107,19 @@ async fn work_does_not_start_if_this_user_may_not_store_its_record() {
 }
 
 #[test]
+fn a_shard_that_this_user_may_not_write_grants_nothing() {
+    let directory = TempDir::new();
+    fs::create_dir(directory.locks()).unwrap();
+    if user_id() == 0 {
+        chown(directory.locks(), Some(NOBODY), Some(NOBODY)).unwrap();
+    }
+    assert_eq!(lock_unprivileged(&directory), "ran");
+    set_mode(&directory.locks().join(SHARD_OF_K), 0o400);
+    let outcome = lock_unprivileged(&directory);
+    assert!(outcome.starts_with("Refused: failed to open") && outcome.contains(SHARD_OF_K), "{outcome}");
+}
+
+#[test]
 fn a_read_only_directory_fails_connect() {
     let directory = TempDir::new();
     fs::create_dir(directory.locks()).unwrap();

@@ -24,6 +24,16 @@ async fn root_does_not_lock_the_owner_of_the_directory_out() {
     assert_eq!(child::lock(unprivileged(child::program()), &directory.lock_url()), "ran");
 }
 
+/// Without the setgid bit, a new file starts in root's group.
+#[tokio::test]
+#[ignore = "needs root"]
+async fn root_does_not_lock_the_group_of_the_directory_out() {
+    let directory = directory_of_root();
+    child::shell(directory.path(), &format!("mkdir -m 770 locks; chgrp {NOBODY} locks"));
+    connect(&directory).await.lock("k").run(async {}).await.unwrap();
+    assert_eq!(child::lock(unprivileged(child::program()), &directory.lock_url()), "ran");
+}
+
 /// As in a container that may change a file's owner, but not the mode of another user's file.
 #[cfg(target_os = "linux")]
 #[test]
@@ -71,4 +81,26 @@ async fn a_diagnosis_finds_an_owner_outside_the_group_of_the_directory() {
     let diagnosis = locks.diagnose().await;
     let check = diagnosis.servers[0].check(CheckSubject::Directory).unwrap();
     assert!(check.state == CheckState::Weak && check.finding.contains("is not in its group"), "{check:?}");
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_diagnosis_only_reports_owners_and_groups_that_lock_a_user_out() {
+    use distlock::{CheckState, CheckSubject};
+
+    for (script, expected) in [
+        (format!("chown -R {NOBODY}:0 ."), CheckState::Ok),
+        (format!("chown -R {NOBODY} .; chown 0 ."), CheckState::Ok),
+        (format!("chmod -R ug+rwX .; chown -R 0:{NOBODY} ."), CheckState::Ok),
+        (format!("chmod -R ug+rwX .; chown -R {NOBODY}:{NOBODY} ."), CheckState::Ok),
+        (format!("chmod -R ug+rwX .; chgrp {NOBODY} ."), CheckState::Weak),
+    ] {
+        let directory = directory_of_root();
+        let locks = connect(&directory).await;
+        child::shell(&directory.locks(), &script);
+        let diagnosis = locks.diagnose().await;
+        let check = diagnosis.servers[0].check(CheckSubject::Directory).unwrap();
+        assert_eq!(check.state, expected, "{script}: {check:?}");
+    }
 }

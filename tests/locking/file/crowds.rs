@@ -10,7 +10,11 @@ use futures_util::future::try_join_all;
 use test_support::{TempDir, eventually};
 use tokio::task::unconstrained;
 
-use super::{LONG, RECORD_OF_K, TIMEOUT, connect, format::install, key, open};
+use super::{
+    LONG, RECORD_OF_K, SHARD_OF_K, TIMEOUT, connect,
+    format::{body_of, install},
+    key, open,
+};
 
 #[tokio::test]
 async fn a_semaphore_has_10_000_permits() {
@@ -26,6 +30,40 @@ async fn a_semaphore_has_10_000_permits() {
     let releases = owners.iter().map(|owner| store.release(&key, owner));
     assert!(unconstrained(try_join_all(releases)).await.unwrap().into_iter().all(|was_held| was_held));
     assert_eq!(store.inspect_all(&key).await.unwrap(), []);
+}
+
+#[tokio::test]
+async fn renewals_need_no_more_disk_space() {
+    let directory = TempDir::new();
+    let (store, key, owner) = (open(&directory), key("k"), OwnerToken::random());
+    store.acquire(&key, &owner, LONG, false).await.unwrap();
+    let mut sizes = [0; 4];
+    for size in &mut sizes {
+        assert!(store.renew(&key, &owner, LONG).await.unwrap());
+        *size = fs::metadata(directory.locks().join(SHARD_OF_K)).unwrap().len();
+    }
+    assert_eq!(sizes, [sizes[0]; 4]);
+}
+
+#[tokio::test]
+async fn an_expired_lease_is_removed_by_a_call_for_another_key_of_its_shard() {
+    let directory = TempDir::new();
+    let (store, ttl) = (open(&directory), Duration::from_millis(1));
+    store.acquire(&key("job 22"), &OwnerToken::random(), ttl, false).await.unwrap();
+    tokio::time::sleep(ttl * 2).await;
+    connect(&directory).await.lock("k").run(async {}).await.unwrap();
+    assert_eq!(body_of(&fs::read(directory.locks().join(SHARD_OF_K)).unwrap()), b"");
+}
+
+#[tokio::test]
+async fn an_expired_record_that_is_still_on_the_disk_is_not_listed() {
+    let directory = TempDir::new();
+    let (store, key, owner) = (open(&directory), key("k"), OwnerToken::random());
+    store.acquire(&key, &owner, LONG, false).await.unwrap();
+    assert!(store.mark_done(&key, &owner, LONG, Duration::ZERO, "").await.unwrap());
+    store.release(&key, &owner).await.unwrap();
+    let listed = connect(&directory).await.list("").next().await;
+    assert!(listed.is_none() && directory.locks().join(RECORD_OF_K).exists(), "{listed:?}");
 }
 
 #[tokio::test]

@@ -68,6 +68,17 @@ async fn a_damaged_record_does_not_let_the_work_run_again() {
 }
 
 #[tokio::test]
+async fn the_record_of_another_key_does_not_skip_the_work() {
+    let directory = TempDir::new();
+    let (locks, path) = (connect(&directory).await, directory.locks().join(RECORD_OF_K));
+    // This key has the same shard as `k`. The new name of its record stands in for a collision of their hashes.
+    locks.lock("job 22").once(LONG).acquire().await.unwrap().release().await.unwrap();
+    let record = fs::read_dir(path.parent().unwrap()).unwrap().next().unwrap().unwrap();
+    fs::rename(record.path(), path).unwrap();
+    assert!(locks.lock("k").once(LONG).acquire().await.unwrap().is_held());
+}
+
+#[tokio::test]
 async fn a_damaged_record_hides_no_other_record_and_can_be_forgotten() {
     let directory = TempDir::new();
     let locks = connect(&directory).await;

@@ -5,7 +5,7 @@
 use std::{
     fs,
     path::PathBuf,
-    time::{Duration, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use distlock::{Enqueue, HolderKind, LockError, OwnerToken, Store};
@@ -115,6 +115,7 @@ async fn a_shard_of_version_1_is_read_and_written_with_the_same_bytes() {
     let [readers, writer] = &holders[..] else { panic!("{holders:?}") };
     assert_eq!((readers.kind, readers.readers), (HolderKind::Shared, Some(1)));
     assert_eq!((readers.waiters, readers.permits), (Some(2), Some(2)));
+    assert!(readers.longest_wait.is_some() && writer.longest_wait.is_none(), "{holders:?}");
     assert_eq!((writer.permit, writer.label.as_deref()), (1, Some("web-2")));
     let year_2026 = UNIX_EPOCH + Duration::from_secs(1_767_225_600);
     assert_eq!((readers.since, writer.since), (Some(year_2026), Some(year_2026 + Duration::from_secs(60))));
@@ -126,6 +127,20 @@ async fn a_shard_of_version_1_is_read_and_written_with_the_same_bytes() {
     assert!(store.release(&key("k"), &owner).await.unwrap());
     assert_eq!(body_of(&fs::read(&path).unwrap()), body_of(&bytes(SHARD)));
     assert_eq!(fs::read_to_string(directory.locks().join("distlock-version")).unwrap(), "1\n");
+}
+
+/// The waiters of all processes poll sooner if the key was only granted recently.
+#[tokio::test]
+async fn each_grant_stores_its_time() {
+    let directory = TempDir::new();
+    let store = open(&directory);
+    for _ in 0..2 {
+        let before = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_micros();
+        store.acquire(&key("k").with_permits(2), &OwnerToken::random(), LONG, false).await.unwrap();
+        let shard = fs::read(directory.locks().join(SHARD_OF_K)).unwrap();
+        let granted = u64::from_le_bytes(body_of(&shard)[30..38].try_into().unwrap());
+        assert!(u128::from(granted) >= before, "{granted} before {before}");
+    }
 }
 
 #[tokio::test]

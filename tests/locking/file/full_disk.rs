@@ -53,6 +53,7 @@ async fn work_that_could_not_be_recorded_does_not_start() {
         // The lease then fits into the existing shard.
         locks.lock("k").run(async {}).await.unwrap();
         disk.fill();
+        assert!(open(&disk.0).done(&key("k")).await.unwrap().is_none());
         let error = locks.lock("k").once(LONG).acquire().await.unwrap_err();
         assert_store_error(&error, StoreErrorKind::Unavailable, "free some disk space");
 
@@ -77,6 +78,11 @@ async fn a_new_process_finds_recorded_work() {
         disk.fill();
         let again = run_once(&connect(&disk.0).await, "k").await;
         assert!(matches!(again, Err(LockError::AlreadyDone { .. })), "{again:?}");
+
+        // A call that has waited reads the record while it holds the key.
+        let store = open(&disk.0);
+        store.acquire(&key("k"), &OwnerToken::random(), LONG, false).await.unwrap();
+        assert!(store.done(&key("k")).await.unwrap().is_some());
     }
 }
 
@@ -102,4 +108,21 @@ async fn expired_records_make_room() {
             assert!(matches!(run_once(&locks, name).await, Err(LockError::AlreadyDone { .. })), "{name}");
         }
     }
+}
+
+#[tokio::test]
+#[ignore = "needs user namespaces"]
+async fn expired_records_make_room_for_a_shard_that_grows() {
+    if !child::has_own_mounts("full_disk::expired_records_make_room_for_a_shard_that_grows") {
+        return;
+    }
+    let disk = Disk::new("size=1m");
+    let (store, owner, semaphore) = (open(&disk.0), OwnerToken::random(), key("k").with_permits(1000));
+    let acquire = || store.acquire(&semaphore, &OwnerToken::random(), LONG, false);
+    acquire().await.unwrap();
+    store.acquire(&key("old"), &owner, LONG, false).await.unwrap();
+    assert!(store.mark_done(&key("old"), &owner, LONG, Duration::ZERO, "").await.unwrap());
+    disk.fill();
+    timeout(TIMEOUT, async { while acquire().await.is_ok() {} }).await.unwrap();
+    acquire().await.unwrap();
 }

@@ -2,7 +2,7 @@
 
 use std::{fs, os::unix::fs::symlink, process::Command};
 
-use distlock::{LockError, LockManager};
+use distlock::{LockError, LockManager, store::FileStore};
 use test_support::TempDir;
 
 use super::{LONG, builder, child, connect};
@@ -46,6 +46,17 @@ fn a_host_name_or_a_parameter_of_another_store_is_rejected() {
         ("~/locks", "`~` is not expanded"),
     ] {
         let error = LockManager::builder().url(url).build().unwrap_err();
+        assert!(matches!(error, LockError::Config { .. }) && error.to_string().contains(advice), "{error}");
+    }
+}
+
+#[test]
+fn open_rejects_another_scheme_and_a_timeout_of_zero() {
+    for (url, advice) in [
+        ("unix:///tmp/locks", "must start with `file://`"),
+        ("file:///tmp/locks?response_timeout=0s", "response_timeout is zero"),
+    ] {
+        let error = FileStore::open(url).unwrap_err();
         assert!(matches!(error, LockError::Config { .. }) && error.to_string().contains(advice), "{error}");
     }
 }

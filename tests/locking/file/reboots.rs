@@ -7,10 +7,11 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use distlock::StoreErrorKind;
 use test_support::{TempDir, eventually};
 
 use super::{
-    LONG, SHARD_OF_K, TIMEOUT, connect,
+    LONG, SHARD_OF_K, TIMEOUT, assert_store_error, connect,
     format::{EMPTY_SHARD, SHARD, YEAR_2100, bytes, install, with_body},
 };
 
@@ -125,6 +126,26 @@ async fn neither_another_boot_id_nor_an_old_time_alone_ends_a_lease() {
 }
 
 #[tokio::test]
+async fn a_shard_of_this_boot_keeps_its_leases_whatever_its_modification_time_is() {
+    for modified in [UNIX_EPOCH, SystemTime::now() + LONG * 2] {
+        let directory = TempDir::new();
+        let (locks, path) = (connect(&directory).await, directory.locks().join(SHARD_OF_K));
+        let _held = locks.lock("k").acquire().await.unwrap();
+        set_modified(&path, modified);
+        assert!(locks.lock("k").acquire_or_none().await.unwrap().is_none(), "{modified:?}");
+
+        // The header stays intact, and shows that no power failure has caused this damage.
+        File::options().write(true).open(&path).unwrap().set_len(73).unwrap();
+        set_modified(&path, modified);
+        assert_store_error(
+            &locks.lock("k").acquire().await.unwrap_err(),
+            StoreErrorKind::Nonsense,
+            "is damaged",
+        );
+    }
+}
+
+#[tokio::test]
 async fn an_old_file_behind_a_link_is_not_overwritten() {
     let directory = TempDir::new();
     let (locks, other) = (connect(&directory).await, directory.path().join("notes"));
@@ -149,11 +170,13 @@ async fn a_directory_with_another_programs_shards_is_refused() {
 
 #[tokio::test]
 async fn a_link_in_place_of_a_subdirectory_is_refused() {
-    let directory = TempDir::new();
-    drop(connect(&directory).await);
-    let (shards, outside) = (directory.locks().join("shards"), directory.path().join("outside"));
-    fs::rename(&shards, &outside).unwrap();
-    symlink(&outside, &shards).unwrap();
-    let error = super::builder(&directory).connect().await.unwrap_err();
-    assert!(error.to_string().contains("use a separate directory"), "{error}");
+    for name in ["shards", "staging"] {
+        let directory = TempDir::new();
+        drop(connect(&directory).await);
+        let (inside, outside) = (directory.locks().join(name), directory.path().join("outside"));
+        fs::rename(&inside, &outside).unwrap();
+        symlink(&outside, &inside).unwrap();
+        let error = super::builder(&directory).connect().await.unwrap_err();
+        assert!(error.to_string().contains("use a separate directory"), "{error}");
+    }
 }
