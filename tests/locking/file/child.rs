@@ -55,6 +55,12 @@ fn is_rerun(test: &str, shell: &[&str], setup: &str) -> bool {
     false
 }
 
+/// [Reruns](is_rerun) the calling test in a process that runs no other test.
+#[cfg(target_os = "linux")]
+pub(super) fn has_own_process(test: &str) -> bool {
+    is_rerun(test, &["sh"], "true")
+}
+
 /// [Reruns](is_rerun) the calling test in a process that can have 128 files open.
 pub(super) fn has_few_descriptors(test: &str) -> bool {
     is_rerun(test, &["sh"], "ulimit -n 128")

@@ -8,8 +8,14 @@ use std::{
 
 use distlock::{CheckState, CheckSubject, LockError, OwnerToken, Store, StoreErrorKind};
 use test_support::{TempDir, eventually};
+use tokio::time::sleep;
+use tracing::Level;
 
-use super::{LONG, TIMEOUT, assert_store_error, child, connect, key, open};
+use super::{
+    AFTER_NEXT_CHECK, LONG, TIMEOUT, assert_store_error, builder, child, connect, key, open,
+    takeover::is_busy,
+};
+use crate::events::recorder::Recorder;
 
 const SHORT: Duration = Duration::from_millis(200);
 
@@ -24,6 +30,65 @@ async fn an_idle_process_continues_after_a_cleaner_has_emptied_the_directory() {
         assert!(directory.locks().join("distlock-version").exists());
         child::shell(&directory.locks(), "find . -mindepth 1 -delete");
     }
+}
+
+#[tokio::test]
+async fn a_process_warns_when_it_creates_deleted_files_again() {
+    if !child::has_own_process("cleaners::a_process_warns_when_it_creates_deleted_files_again") {
+        return;
+    }
+    // The warning comes from a thread of the store.
+    let (directory, recorder) = (TempDir::new(), Recorder::default());
+    tracing::subscriber::set_global_default(recorder.clone()).unwrap();
+    let locks = connect(&directory).await;
+    child::shell(&directory.locks(), "find . -mindepth 1 -delete");
+    locks.lock("k").run(async {}).await.unwrap();
+    let mut events = recorder.events("unsafe lock directory");
+    events.retain(|event| event.field("finding").contains("the lock files were deleted"));
+    assert!(matches!(&events[..], [event] if event.level == Level::WARN), "{events:?}");
+}
+
+#[tokio::test]
+async fn an_observer_does_not_create_a_deleted_directory_again() {
+    let directory = TempDir::new();
+    drop(connect(&directory).await);
+    let observer = builder(&directory).observer().connect().await.unwrap();
+    // A manager waits for the longest TTL that it has requested, and otherwise for 30 s.
+    let _ = observer.lock("k").ttl(SHORT).run(async {}).await;
+    fs::rename(directory.locks(), directory.path().join("deleted")).unwrap();
+    fs::remove_dir_all(directory.path().join("deleted")).unwrap();
+    sleep(SHORT * 2).await;
+    assert_store_error(&observer.inspect("k").await.unwrap_err(), StoreErrorKind::Unavailable, "was deleted");
+    assert!(!directory.locks().exists());
+}
+
+#[tokio::test]
+async fn a_moved_directory_is_not_created_again_by_a_process_that_has_used_its_deleted_predecessor() {
+    let directory = TempDir::new();
+    let store = open(&directory);
+    // With this TTL, a deleted directory would be created again at once.
+    let acquire = || store.acquire(&key("k"), &OwnerToken::random(), Duration::ZERO, false);
+    acquire().await.unwrap();
+    fs::remove_dir_all(directory.locks()).unwrap();
+    let _held = connect(&directory).await.lock("k").acquire().await.unwrap();
+    sleep(AFTER_NEXT_CHECK).await;
+    acquire().await.unwrap();
+
+    fs::rename(directory.locks(), directory.path().join("elsewhere")).unwrap();
+    let second = acquire().await;
+    assert!(second.is_err() && !directory.locks().exists(), "{second:?}");
+}
+
+#[tokio::test]
+async fn a_live_holder_does_not_look_dead_in_its_moved_directory() {
+    let (directory, moved) = (TempDir::new(), TempDir::new());
+    let holder = connect(&directory).await;
+    let held = holder.lock("k").acquire().await.unwrap();
+    fs::rename(directory.locks(), moved.locks()).unwrap();
+    // The holder finds that its file in `alive/` is missing.
+    sleep(AFTER_NEXT_CHECK).await;
+    holder.lock("other").acquire().await.unwrap_err();
+    assert!(is_busy(&connect(&moved).await).await && held.is_held());
 }
 
 #[tokio::test]

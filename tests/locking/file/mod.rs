@@ -24,6 +24,8 @@ mod hardened;
 mod host_name;
 mod paths;
 #[cfg(target_os = "linux")]
+mod races;
+#[cfg(target_os = "linux")]
 mod reboots;
 mod soak;
 #[cfg(target_os = "linux")]
@@ -38,6 +40,9 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A duration that never elapses during a test.
 const LONG: Duration = Duration::from_secs(600);
+
+/// A store checks its directory and its file in `alive/` at most once a second.
+const AFTER_NEXT_CHECK: Duration = Duration::from_millis(1100);
 
 /// The files of the key `k`.
 const SHARD_OF_K: &str = "shards/e9";

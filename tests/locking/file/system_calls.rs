@@ -6,12 +6,17 @@ use std::{
     env, fs,
     os::unix::{fs::chown, process::ExitStatusExt},
     process::Command,
+    time::UNIX_EPOCH,
 };
 
 use distlock::{HolderKind, OwnerToken, Store};
 use test_support::{NOBODY, TempDir, unprivileged, user_id};
 
-use super::{LONG, SHARD_OF_K, child, connect, key, open};
+use super::{
+    LONG, SHARD_OF_K, child, connect,
+    format::{EMPTY_SHARD, SHARD, bytes, install, with_body},
+    key, open,
+};
 
 /// The files of the key `job`.
 const SHARD_OF_JOB: &str = "shards/4f";
@@ -33,7 +38,7 @@ const CHANGES: [&str; 9] = [
 /// Returns a command that starts the test binary under `strace`, which writes the file `trace`.
 ///
 /// With `only`, the options apply to nothing but that path inside the lock directory.
-fn traced(directory: &TempDir, only: Option<&str>, options: &[&str]) -> Command {
+pub(super) fn traced(directory: &TempDir, only: Option<&str>, options: &[&str]) -> Command {
     let mut command = Command::new("strace");
     // Follow threads, and print the path of each file descriptor.
     command.args(["-f", "-y", "-o"]).arg(directory.path().join("trace")).args(options);
@@ -90,6 +95,14 @@ fn a_completion_record_and_every_name_above_it_are_synced_before_the_call_return
         let created = trace.find(0, "rename", &format!("\"{created}\""));
         assert!(trace.find_sync(created, parent) < returned);
     }
+}
+
+/// The reservation of a fencing token also syncs the lock directory, but most jobs have no token.
+#[test]
+fn the_directory_for_completion_records_is_synced_without_a_fencing_token() {
+    let trace = Trace::record();
+    let created = trace.find(0, "rename", &format!("\"{}/records\"", trace.root));
+    assert!(trace.find_sync(created, &trace.root) < trace.find(0, "linkat", "/fence-"), "{:#?}", trace.calls);
 }
 
 #[test]
@@ -185,4 +198,32 @@ async fn a_process_that_is_killed_before_any_change_leaves_a_usable_directory() 
         // Only root's files need another owner.
         assert_eq!(kills > 0, call != "fchown" || user_id() == 0, "{kills} calls of {call} on {only:?}");
     }
+}
+
+fn install_from_earlier_boot(directory: &TempDir, shard: &[u8]) {
+    fs::File::open(install(directory, SHARD_OF_K, shard)).unwrap().set_modified(UNIX_EPOCH).unwrap();
+}
+
+#[tokio::test]
+async fn a_process_that_is_killed_while_it_resets_a_torn_shard_leaves_the_keys_usable() {
+    for nth in 1..=3 {
+        let directory = TempDir::new();
+        install_from_earlier_boot(&directory, &bytes(SHARD)[..100]);
+        let inject = format!("inject=write:signal=KILL:when={nth}");
+        let output =
+            child::run(traced(&directory, Some(SHARD_OF_K), &["-e", &inject]), &directory.lock_url());
+        assert_eq!(output.status.signal(), Some(9), "write {nth}: {output:?}");
+        let next = connect(&directory).await.lock("k").run(async {}).await;
+        assert!(next.is_ok(), "write {nth}: {next:?}");
+    }
+}
+
+/// Such a process writes the same boot ID, which is all zeros, during every boot.
+#[test]
+fn a_process_that_cannot_read_the_boot_id_resets_a_torn_shard_of_an_earlier_boot() {
+    let directory = TempDir::new();
+    install_from_earlier_boot(&directory, &with_body(&bytes(EMPTY_SHARD), b"torn")[..73]);
+    let options = ["-P", "/proc/sys/kernel/random/boot_id", "-e", "inject=openat:error=ENOENT"];
+    assert_eq!(child::lock(traced(&directory, None, &options), &directory.lock_url()), "ran");
+    assert!(fs::read_to_string(directory.path().join("trace")).unwrap().contains("(INJECTED)"));
 }

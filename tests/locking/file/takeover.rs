@@ -20,8 +20,8 @@ use distlock::{
 use test_support::{TempDir, eventually, in_time};
 
 use super::{
-    LONG, SHARD_OF_K, TIMEOUT, connect,
-    format::{body_of, with_body},
+    AFTER_NEXT_CHECK, LONG, SHARD_OF_K, TIMEOUT, child, connect,
+    format::{body_of, install, with_body},
     key, open,
 };
 
@@ -125,6 +125,16 @@ async fn main() {
         "once" => request.once(LONG).acquire().await,
         "at_least" => request.at_least(LONG).acquire().await,
         "no renewal" => request.renew(false).acquire().await,
+        "lock before a later call" => {
+            let guard = request.acquire().await;
+            tokio::time::sleep(AFTER_NEXT_CHECK).await;
+            locks.lock("later").run(async {}).await.unwrap();
+            guard
+        }
+        // `distlock run` passes these descriptors to its command.
+        "lock for a command" => {
+            request.acquire().await.inspect(|_| drop(distlock_core::__private::share_presence().unwrap()))
+        }
         "leader" => {
             let term = |_| async {
                 println!("holding");
@@ -178,7 +188,7 @@ pub(super) fn presence_files(directory: &TempDir) -> Vec<PathBuf> {
 
 #[tokio::test]
 async fn every_kind_of_lock_is_free_as_soon_as_its_process_is_killed() {
-    for kind in ["lock", "permit", "reader", "once", "leader", "wrapped lock"] {
+    for kind in ["lock", "permit", "reader", "once", "leader", "wrapped lock", "lock before a later call"] {
         let directory = TempDir::new();
         let (holder, locks) = (Process::holding(&directory, kind), connect(&directory).await);
         assert!(is_busy(&locks).await, "{kind}");
@@ -245,6 +255,7 @@ async fn dead_waiters_delay_nobody() {
             ["lock", "at_least", "reader", "lock", "no renewal"].map(|kind| Process::start(&directory, kind));
         wait_for_waiters(&locks, 5).await;
         drop(waiters);
+        assert_eq!(locks.inspect("k").await.unwrap().unwrap().waiters, Some(0));
         held.release().await.unwrap();
         let request = if is_reader { locks.lock("k").shared() } else { locks.lock("k") };
         request.acquire().await.unwrap().release().await.unwrap();
@@ -355,6 +366,19 @@ async fn a_renewal_restores_the_mark_and_a_deleted_file() {
     assert!(!is_busy(&connect(&directory).await).await);
 }
 
+/// The command would not have a new file open, so the end of the holder would free the key while the command runs.
+#[tokio::test]
+async fn a_holder_that_has_shared_its_file_with_a_command_does_not_replace_the_file() {
+    let directory = TempDir::new();
+    let mut holder = Process::holding(&directory, "lock for a command");
+    fs::remove_dir_all(directory.locks().join("alive")).unwrap();
+    tokio::time::sleep(AFTER_NEXT_CHECK).await;
+    // The holder renews its lease once, and exits.
+    writeln!(holder.0.stdin.take().unwrap()).unwrap();
+    assert!(holder.0.wait().unwrap().success());
+    assert!(is_busy(&connect(&directory).await).await);
+}
+
 #[tokio::test]
 async fn a_store_has_one_file_which_it_deletes_unless_it_is_killed() {
     let directory = TempDir::new();
@@ -383,4 +407,16 @@ async fn a_new_store_deletes_the_files_of_dead_processes_once_their_leases_have_
     start_a_store().await;
     let [file] = &presence_files(&directory)[..] else { panic!("one file") };
     assert!(File::open(file).unwrap().try_lock_shared().is_err(), "the live reader's file stays");
+}
+
+#[tokio::test]
+async fn a_new_store_leaves_the_files_of_other_programs_alone() {
+    let directory = TempDir::new();
+    let empty = install(&directory, "alive/notes", b"");
+    let with_contents = install(&directory, "alive/00000000000000ab", b"notes");
+    // Opening this one would block forever.
+    let pipe = directory.locks().join("alive/00000000000000cd");
+    child::shell(&directory.locks(), "mkfifo alive/00000000000000cd; touch -t 200001010000 alive/*");
+    assert!(!is_busy(&connect(&directory).await).await);
+    assert_eq!([empty, with_contents, pipe].map(|file| file.exists()), [true; 3]);
 }
