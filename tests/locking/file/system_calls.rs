@@ -49,7 +49,7 @@ pub(super) fn traced(directory: &TempDir, only: Option<&str>, options: &[&str]) 
     command
 }
 
-/// The successful system calls of one run of the child in a new directory, in the order in which they returned.
+/// The successful system calls of one run of the child, in the order in which they returned.
 struct Trace {
     calls: Vec<String>,
     root: String,
@@ -57,9 +57,12 @@ struct Trace {
 
 impl Trace {
     fn record() -> Self {
-        let directory = TempDir::new();
+        Self::record_in(&TempDir::new())
+    }
+
+    fn record_in(directory: &TempDir) -> Self {
         let options = ["-e", "status=successful", "-e", &format!("trace={}", CHANGES.join(","))];
-        assert_eq!(child::lock(traced(&directory, None, &options), &directory.lock_url()), "ran");
+        assert_eq!(child::lock(traced(directory, None, &options), &directory.lock_url()), "ran");
         let trace = fs::read_to_string(directory.path().join("trace")).unwrap();
         let without_thread = |line: &str| line.trim_start_matches(|c: char| !c.is_alphabetic()).to_owned();
         let root = directory.locks().display().to_string();
@@ -101,6 +104,16 @@ fn a_completion_record_and_every_name_above_it_are_synced_before_the_call_return
 #[test]
 fn the_directory_for_completion_records_is_synced_without_a_fencing_token() {
     let trace = Trace::record();
+    let created = trace.find(0, "rename", &format!("\"{}/records\"", trace.root));
+    assert!(trace.find_sync(created, &trace.root) < trace.find(0, "linkat", "/fence-"), "{:#?}", trace.calls);
+}
+
+#[tokio::test]
+async fn the_directory_for_completion_records_is_synced_after_a_cleaner_has_removed_it() {
+    let directory = TempDir::new();
+    drop(connect(&directory).await);
+    fs::remove_dir(directory.locks().join("records")).unwrap();
+    let trace = Trace::record_in(&directory);
     let created = trace.find(0, "rename", &format!("\"{}/records\"", trace.root));
     assert!(trace.find_sync(created, &trace.root) < trace.find(0, "linkat", "/fence-"), "{:#?}", trace.calls);
 }

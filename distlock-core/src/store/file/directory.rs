@@ -215,7 +215,10 @@ impl Directory {
             self.check_is_unused()?;
         }
         for name in [SHARDS, RECORDS] {
-            self.create_subdirectory(&self.root.join(name))?;
+            // A cleaner may have removed it. A new lock directory is synced below.
+            if self.create_subdirectory(&self.root.join(name))? && has_version {
+                sync(&self.root)?;
+            }
         }
         if !has_version {
             let staged = self.stage(format!("{VERSION}\n").as_bytes())?.sync()?;
