@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use distlock::{LockError, LockGuard, LockManager, LockRequest};
+use distlock::{LockError, LockGuard, LockManager, LockRequest, MemoryStore};
 use futures_util::future::{join, join_all};
 use test_support::{DelayingProxy, Delays, Proxy, RedisServer, eventually, in_time};
 use tokio::{task::JoinSet, time::sleep};
@@ -140,4 +140,18 @@ async fn a_call_without_wait_leaves_the_last_free_permit_to_a_waiter_that_polls(
     held.remove(0).release().await.unwrap();
     assert!(semaphore(&locks, 2).acquire_or_none().await.unwrap().is_none());
     assert!(super::gets(waiter).await.is_held());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_without_wait_gets_the_permit_that_is_left_before_a_waiter_has_noticed_its_own() {
+    let store = MemoryStore::new();
+    let [locks, other] = [(); 2].map(|()| LockManager::builder().store(store.clone()).build().unwrap());
+    let held = take(&other, 2, 2).await;
+    let waiter = wait_for(semaphore(&locks, 2));
+    sleep(SECOND / 2).await;
+    for guard in held {
+        guard.release().await.unwrap();
+    }
+    let _guard = semaphore(&locks, 2).acquire().await.unwrap();
+    assert!(in_time(SOON, waiter).await.unwrap().is_held());
 }

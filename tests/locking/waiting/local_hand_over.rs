@@ -17,10 +17,12 @@ use tokio::{
     runtime::{Builder, Runtime},
     sync::mpsc,
     task::JoinSet,
-    time::sleep,
+    time::{sleep, timeout},
 };
 
-use super::{SOON, gets, manager, own_questions, queue_has, queue_length, wait_for, wait_in_queue};
+use super::{
+    LATER, SECOND, SOON, gets, manager, own_questions, queue_has, queue_length, wait_for, wait_in_queue,
+};
 use crate::long_timeouts;
 
 #[tokio::test]
@@ -231,4 +233,28 @@ async fn two_unfair_tasks_pass_a_lease_on_at_most_16_times_before_another_proces
         queue_has(&server, 1).await;
     }
     assert_eq!(hand_overs, 16);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiter_without_renewal_takes_over_no_lease() {
+    let locks = LockManager::in_memory();
+    let request = locks.lock("k").fair(false).renew(false);
+    let held = request.clone().acquire().await.unwrap();
+    let waiter = wait_for(request);
+    sleep(LATER).await;
+    let id = locks.inspect("k").await.unwrap().unwrap().id();
+    held.release().await.unwrap();
+    let _next = gets(waiter).await;
+    assert_ne!(locks.inspect("k").await.unwrap().unwrap().id(), id);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_that_its_next_holder_finds_too_old_is_released() {
+    let request = LockManager::in_memory().lock("k").ttl(60 * SECOND).fair(false);
+    let held = request.clone().acquire().await.unwrap();
+    let mut waiter = Box::pin(request.wait_forever().acquire());
+    timeout(LATER, &mut waiter).await.unwrap_err();
+    held.release().await.unwrap();
+    sleep(40 * SECOND).await;
+    assert!(in_time(SOON, waiter).await.unwrap().is_held());
 }

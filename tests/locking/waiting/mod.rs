@@ -32,6 +32,8 @@ mod order;
 mod outages;
 mod passed_over;
 mod permits;
+mod queue_requests;
+mod queueing_store;
 mod retries;
 mod round_trips;
 mod script;
@@ -40,6 +42,7 @@ mod several_runtimes;
 mod silent_waiters;
 mod slow_requests;
 mod stale_entries;
+mod successors;
 mod third_parties;
 mod unfair;
 

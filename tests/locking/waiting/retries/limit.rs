@@ -71,6 +71,16 @@ async fn at_most_512_retries_are_in_flight_for_each_kind_of_call() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_call_whose_failed_request_may_have_joined_the_queue_needs_a_permit() {
+    let mut store = ScriptedStore::new(first_request_fails);
+    store.is_queued = true;
+    let locks = store.manager();
+    let _hung = hold_all_permits(&locks).await;
+    assert_eq!(store_error(locks.lock("k").wait(5 * SECOND).acquire().await), StoreErrorKind::Unavailable);
+    assert_eq!(store.requests("k").len(), 1);
+}
+
 /// Such a reader sends its first request without a turn, and repeats it as the successor of another waiter.
 #[tokio::test(start_paused = true)]
 async fn a_reader_that_has_failed_before_its_turn_needs_a_permit() {

@@ -10,6 +10,7 @@ use distlock::{
     Acquired, Capabilities, Done, Holder, Key, LockManager, MemoryStore, OwnerToken, Store, StoreError,
     StoreErrorKind, StoreFuture,
 };
+use futures_util::FutureExt;
 use tokio::time::sleep;
 
 pub(super) const ROUND_TRIP: Duration = Duration::from_millis(100);
@@ -24,6 +25,10 @@ pub(super) enum Outcome {
     Unavailable,
     /// The request is not executed, and times out after a minute.
     Hang,
+    /// The request is not executed, and fails for good after a round trip.
+    Refused,
+    /// The connection breaks after a round trip, and the request is executed a second after it was sent.
+    Delayed,
 }
 
 /// Gets the key's name, and the number of earlier acquire requests for that key.
@@ -33,6 +38,8 @@ type Script = fn(&str, usize) -> Outcome;
 pub(super) struct ScriptedStore {
     pub(super) memory: MemoryStore,
     pub(super) reuse_owner: bool,
+    /// Whether the store reports every owner as queued, as Redis does if a request to join the queue has failed.
+    pub(super) is_queued: bool,
     script: Script,
     log: Arc<Mutex<Log>>,
 }
@@ -48,7 +55,7 @@ struct Log {
 
 impl ScriptedStore {
     pub(super) fn new(script: Script) -> Self {
-        Self { memory: MemoryStore::new(), reuse_owner: true, script, log: Arc::default() }
+        Self { memory: MemoryStore::new(), reuse_owner: true, is_queued: false, script, log: Arc::default() }
     }
 
     pub(super) fn manager(&self) -> LockManager {
@@ -89,6 +96,11 @@ impl ScriptedStore {
                 Outcome::LostReply => (request.await.and(error(StoreErrorKind::TimedOut)), ROUND_TRIP),
                 Outcome::Unavailable => (error(StoreErrorKind::Unavailable), ROUND_TRIP),
                 Outcome::Hang => (error(StoreErrorKind::TimedOut), Duration::from_secs(60)),
+                Outcome::Refused => (error(StoreErrorKind::Refused), ROUND_TRIP),
+                Outcome::Delayed => {
+                    tokio::spawn(sleep(Duration::from_secs(1)).then(|()| request));
+                    (error(StoreErrorKind::Disconnected), ROUND_TRIP)
+                }
             };
             sleep(delay).await;
             drop(in_flight);
@@ -101,11 +113,16 @@ impl Store for ScriptedStore {
     fn capabilities(&self) -> Capabilities {
         let mut capabilities = self.memory.capabilities();
         capabilities.reuse_owner = self.reuse_owner;
+        capabilities.clock_fences = true;
         capabilities
     }
 
     fn acquire(&self, key: &Key, owner: &OwnerToken, ttl: Duration, fenced: bool) -> StoreFuture<Acquired> {
         self.scripted(key, owner, self.memory.acquire(key, owner, ttl, fenced))
+    }
+
+    fn is_queued(&self, _: &OwnerToken) -> bool {
+        self.is_queued
     }
 
     /// As on Redis and PostgreSQL, the first request of a `once` call also acquires the key.

@@ -1,0 +1,147 @@
+//! The in-memory store with its wait queue, which a test can observe or turn off.
+
+use std::{
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use distlock::{
+    Acquired, Capabilities, Enqueue, HintFuture, Holder, Key, LockManager, MemoryStore, OwnerToken, Store,
+    StoreFuture, store::NextWaiter,
+};
+use tokio::time::sleep;
+
+#[derive(Clone)]
+pub(super) struct QueueingStore {
+    pub(super) capabilities: Capabilities,
+    /// How long a release takes to reach the store.
+    pub(super) release_delay: Duration,
+    /// How long the reply takes to a request that may join the queue, and to a renewal.
+    pub(super) reply_delay: Duration,
+    pub(super) confirms_before_use: bool,
+    memory: MemoryStore,
+    has_queue: Arc<AtomicBool>,
+    requests: Arc<Mutex<Vec<Enqueue>>>,
+    releases: Arc<Mutex<Vec<OwnerToken>>>,
+    has_stale_hand_over: Arc<AtomicBool>,
+}
+
+impl QueueingStore {
+    pub(super) fn new() -> Self {
+        let memory = MemoryStore::new();
+        Self {
+            capabilities: memory.capabilities(),
+            release_delay: Duration::ZERO,
+            reply_delay: Duration::ZERO,
+            confirms_before_use: false,
+            memory,
+            has_queue: Arc::new(true.into()),
+            requests: Arc::default(),
+            releases: Arc::default(),
+            has_stale_hand_over: Arc::default(),
+        }
+    }
+
+    pub(super) fn manager(&self) -> LockManager {
+        LockManager::builder().store(self.clone()).build().unwrap()
+    }
+
+    /// Returns a manager for the same locks, whose requests bypass this wrapper.
+    pub(super) fn rival(&self) -> LockManager {
+        LockManager::builder().store(self.memory.clone()).build().unwrap()
+    }
+
+    /// Makes the waiters poll from now on.
+    pub(super) fn turn_queue_off(&self) {
+        self.has_queue.store(false, Ordering::Relaxed);
+    }
+
+    /// Returns the `contended` flag of each request that may join the queue.
+    pub(super) fn contended_flags(&self) -> Vec<bool> {
+        self.requests.lock().unwrap().iter().map(|enqueue| enqueue.contended).collect()
+    }
+
+    /// Returns how many releases were sent, which includes those that only remove an entry from the queue.
+    pub(super) fn releases(&self) -> usize {
+        self.releases.lock().unwrap().len()
+    }
+
+    /// Returns whether a release has requested the key for an owner that was already released.
+    pub(super) fn has_stale_hand_over(&self) -> bool {
+        self.has_stale_hand_over.load(Ordering::Relaxed)
+    }
+
+    fn delayed<T: Send + 'static>(&self, request: StoreFuture<T>) -> StoreFuture<T> {
+        let delay = self.reply_delay;
+        Box::pin(async move {
+            let reply = request.await;
+            sleep(delay).await;
+            reply
+        })
+    }
+}
+
+impl Store for QueueingStore {
+    fn capabilities(&self) -> Capabilities {
+        self.capabilities
+    }
+
+    fn acquire(&self, key: &Key, owner: &OwnerToken, ttl: Duration, fenced: bool) -> StoreFuture<Acquired> {
+        self.memory.acquire(key, owner, ttl, fenced)
+    }
+
+    fn acquire_or_enqueue(
+        &self,
+        key: &Key,
+        owner: &OwnerToken,
+        ttl: Duration,
+        fenced: bool,
+        enqueue: Enqueue,
+    ) -> StoreFuture<Acquired> {
+        self.requests.lock().unwrap().push(enqueue);
+        self.delayed(if self.has_queue.load(Ordering::Relaxed) {
+            self.memory.acquire_or_enqueue(key, owner, ttl, fenced, enqueue)
+        } else {
+            self.memory.acquire(key, owner, ttl, fenced)
+        })
+    }
+
+    fn is_queued(&self, owner: &OwnerToken) -> bool {
+        self.has_queue.load(Ordering::Relaxed) && self.memory.is_queued(owner)
+    }
+
+    fn hint(&self, key: &Key, owner: &OwnerToken) -> HintFuture {
+        self.memory.hint(key, owner)
+    }
+
+    fn renew(&self, key: &Key, owner: &OwnerToken, ttl: Duration) -> StoreFuture<bool> {
+        self.delayed(self.memory.renew(key, owner, ttl))
+    }
+
+    fn confirms_before_use(&self) -> bool {
+        self.confirms_before_use
+    }
+
+    fn release(&self, key: &Key, owner: &OwnerToken) -> StoreFuture<bool> {
+        self.releases.lock().unwrap().push(*owner);
+        let (release, delay) = (self.memory.release(key, owner), self.release_delay);
+        Box::pin(async move {
+            sleep(delay).await;
+            release.await
+        })
+    }
+
+    fn release_and_hand_over(&self, key: &Key, owner: &OwnerToken, next: NextWaiter) -> StoreFuture<bool> {
+        let release = self.release(key, owner);
+        let is_stale = self.releases.lock().unwrap().contains(&next.owner);
+        self.has_stale_hand_over.fetch_or(is_stale, Ordering::Relaxed);
+        release
+    }
+
+    fn inspect(&self, key: &Key) -> StoreFuture<Option<Holder>> {
+        self.memory.inspect(key)
+    }
+}
