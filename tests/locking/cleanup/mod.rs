@@ -29,6 +29,7 @@ mod panics;
 mod releases;
 mod retry_loops;
 mod runtimes;
+mod shutdowns;
 mod slow_releases;
 mod stalled_runtimes;
 mod subscribers;

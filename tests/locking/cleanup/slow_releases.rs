@@ -264,3 +264,16 @@ async fn a_drain_ends_the_wait_for_a_release() {
     assert!(matches!(&error, LockError::Store { source, .. } if source.kind() == StoreErrorKind::ShutDown));
     assert_eq!(start.elapsed(), Duration::ZERO);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_nested_call_still_waits_for_a_release_during_a_drain() {
+    let store = Observed::with_releases(|_, _| Fate::Takes(ms(50)));
+    let (outer, locks) = (store.locks.lock("outer").acquire().await.unwrap(), store.locks.clone());
+    tokio::spawn(async move { locks.drain(BOUND).await });
+    sleep(ms(1)).await;
+    let nested = async {
+        store.drop_guard("k").await;
+        store.locks.lock("k").acquire().await
+    };
+    assert!(outer.run(nested).await.unwrap().unwrap().is_held());
+}
