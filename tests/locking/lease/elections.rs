@@ -3,13 +3,16 @@
 use std::{
     future::pending,
     io,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, mpsc},
+    task::{Context, Wake, Waker},
+    thread,
     time::Duration,
 };
 
 use distlock::{LockError, LockManager, LostReason, StoreError, StoreErrorKind, TermEnd};
 use test_support::in_time;
 use tokio::{
+    runtime::Builder,
     task::JoinHandle,
     time::{Instant, sleep, timeout},
 };
@@ -128,6 +131,53 @@ async fn dropped_terms_and_cancelled_campaigns_still_back_off() {
         terms += u32::from(timeout(SECOND / 20, election.campaign()).await.is_ok());
     }
     assert!((12..=40).contains(&terms), "{terms} terms in a minute");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_term_resets_the_backoff() {
+    let mut election = LockManager::in_memory().lock("scheduler").election();
+    for _ in 0..10 {
+        drop(election.campaign().await.unwrap());
+    }
+    let term = election.campaign().await.unwrap();
+    sleep(5 * SECOND).await;
+    drop(term);
+    drop(in_time(SECOND / 5, election.campaign()).await.unwrap());
+}
+
+/// Runs a function when it is first woken.
+struct OnWake(Mutex<Option<Box<dyn FnOnce() + Send>>>);
+
+impl Wake for OnWake {
+    fn wake(self: Arc<Self>) {
+        let function = self.0.lock().unwrap().take();
+        if let Some(function) = function {
+            thread::spawn(function).join().unwrap();
+        }
+    }
+}
+
+/// A drain notifies one runtime after another. A waiter of the first runtime holds it up, while the standby runs.
+#[test]
+fn a_standby_returns_ok_if_a_drain_rejects_its_request_before_it_has_notified_the_standby() {
+    let runtime = || Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
+    let (locks, first, second) = (LockManager::in_memory(), runtime(), runtime());
+    let held = first.block_on(locks.lock_all(["other", "scheduler"]).ttl(A_DAY).acquire()).unwrap();
+    let election = locks.lock("scheduler").election();
+    let standby = second.spawn(election.run(|_, _| pending::<io::Result<()>>()));
+    second.block_on(async { sleep(SECOND).await });
+
+    let (sender, ended) = mpsc::channel();
+    let run_standby = move || sender.send(second.block_on(standby).unwrap()).unwrap();
+    let waker = Waker::from(Arc::new(OnWake(Mutex::new(Some(Box::new(run_standby))))));
+    first.block_on(async {
+        let mut waiter = Box::pin(locks.lock("other").wait_forever().acquire());
+        assert!(waiter.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
+        locks.drain(Duration::ZERO).await;
+    });
+    let ended = ended.try_recv().unwrap();
+    assert!(ended.is_ok(), "{ended:?}");
+    drop(held);
 }
 
 #[tokio::test(start_paused = true)]

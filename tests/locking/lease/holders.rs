@@ -9,9 +9,10 @@ use distlock::{
     Holder, HolderKind, HolderStream, LockError, LockManager, MemoryStore, OwnerToken, Store, StoreErrorKind,
 };
 use test_support::{RedisServer, eventually, in_time};
+use tokio::time::sleep;
 
 use super::SOON;
-use crate::long_timeouts;
+use crate::{altered_store::AlteredStore, long_timeouts};
 
 fn locks_of(server: &RedisServer, owner: &str) -> LockManager {
     long_timeouts::builder().url(server.url()).owner(owner).build().unwrap()
@@ -126,6 +127,36 @@ async fn the_label_is_the_host_and_the_process_unless_it_is_set() {
     let locks = LockManager::connect("memory://?owner=pod-9").await.unwrap();
     let _guard = locks.lock("k").acquire().await.unwrap();
     assert_eq!(locks.inspect("k").await.unwrap().unwrap().label.as_deref(), Some("pod-9"));
+}
+
+/// On Redis, a value can end in a mark such as ` +5`, which has the time that its owner has waited.
+#[tokio::test]
+async fn a_label_or_another_librarys_value_is_not_mistaken_for_a_waiting_time() {
+    let server = RedisServer::start();
+    let locks = locks_of(&server, "+5");
+    let _guard = locks.lock("k").acquire().await.unwrap();
+    assert_eq!(locks.inspect("k").await.unwrap().unwrap().label.as_deref(), Some("+5"));
+    let value: String = server.command(&["GET", "lock:k"]).await;
+    let () = server.command(&["SET", "lock:foreign", &format!("{value} +x")]).await;
+    assert_eq!(locks.inspect("foreign").await.unwrap().unwrap().label, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_holder_that_has_polled_is_not_shown_since_the_start_of_its_wait() {
+    let mut store = AlteredStore::answers_late(|_| Duration::ZERO);
+    store.releases_failed_acquires = false;
+    let locks = LockManager::builder().store(store).build().unwrap();
+    let held = locks.lock("k").acquire().await.unwrap();
+    let waiter = tokio::spawn(locks.lock("k").wait_forever().acquire());
+    sleep(Duration::from_secs(1)).await;
+    // `since` comes from the wall clock, which is not paused, and is rounded down to milliseconds.
+    let was_waiting_at = SystemTime::now();
+    std::thread::sleep(Duration::from_millis(2));
+    sleep(Duration::from_secs(1)).await;
+    held.release().await.unwrap();
+    let _next = waiter.await.unwrap().unwrap();
+    let since = locks.inspect("k").await.unwrap().unwrap().since.unwrap();
+    assert!(since > was_waiting_at, "{since:?}, {was_waiting_at:?}");
 }
 
 #[test]
