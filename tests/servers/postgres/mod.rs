@@ -20,6 +20,7 @@ mod dropped_connections;
 mod imports;
 mod incidents;
 mod large_semaphores;
+mod late_grants;
 mod lost_commits;
 mod lost_enclosing_locks;
 mod lost_replies;
