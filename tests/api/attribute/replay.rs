@@ -7,10 +7,13 @@ use std::{
     time::Duration,
 };
 
-use distlock::{LockError, LockManager, distributed_lock, with_manager};
+use distlock::{
+    Acquired, Done, Holder, HolderId, Key, LockError, LockManager, MemoryStore, OwnerToken, Store,
+    StoreFuture, distributed_lock, with_manager,
+};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize, Serializer, de::DeserializeOwned};
-use test_support::RedisServer;
+use test_support::{RedisServer, in_time};
 use tokio::time::{Instant, sleep};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -161,6 +164,25 @@ async fn a_formatted_set_in_another_order_is_not_told_to_use_a_new_key() {
             assert_eq!(second(before_percent(first), before_percent(later)).await, outcome, "{later}");
         }
     }
+}
+
+#[tokio::test]
+async fn formatted_values_are_only_a_reused_key_if_their_structs_match_and_more_than_their_order_differs() {
+    for (first, later, outcome) in [
+        ("Charge { cents: 5 }", "Charge { cents: 6 }", "KeyReused"),
+        ("Charge { cents: 5 }", "Refund { cents: 5 }", "AlreadyDone"),
+        ("Charge { cents: 5 }", "Charge { cents: 5, fee_cents: 0 }", "AlreadyDone"),
+        ("Order { fee: Fee { cents: 5 } }", "Order { fee: Fee { cents: 5 }, cents: 0 }", "AlreadyDone"),
+        // The keys of a map are values, and not fields.
+        (r#"{"a": 1, "b": 1}"#, r#"{"a": 1, "c": 1}"#, "KeyReused"),
+        ("{1: 1, 2: 1}", "{1: 1, 3: 1}", "KeyReused"),
+    ] {
+        let text = |text| by_cents_and_currency(5, text);
+        assert_eq!(second(text(first), text(later)).await, outcome, "{later}");
+    }
+    // The order only counts in a template without `Debug` output and JSON.
+    assert_eq!(second(by_debug((1, 2)), by_debug((2, 1))).await, "AlreadyDone");
+    assert_eq!(second(by_cents_and_currency(1, "2"), by_cents_and_currency(2, "1")).await, "KeyReused");
 }
 
 /// One type in two deployments, the later of which has added a field.
@@ -430,6 +452,49 @@ async fn recompute_takes_turns_within_the_wait_if_no_result_can_be_stored() {
     assert_eq!(outcomes.iter().filter(|outcome| outcome.is_ok()).count(), 3, "{outcomes:?}");
     assert_eq!(outcomes.iter().filter(|outcome| matches!(outcome, Err(LockError::Busy { .. }))).count(), 2);
     assert!(started.elapsed() >= SECOND * 3, "the runs do not overlap");
+}
+
+/// Keeps its completion records when it is told to delete them.
+struct NeverForgets(MemoryStore);
+
+impl Store for NeverForgets {
+    fn acquire(&self, key: &Key, owner: &OwnerToken, ttl: Duration, fenced: bool) -> StoreFuture<Acquired> {
+        self.0.acquire(key, owner, ttl, fenced)
+    }
+
+    fn renew(&self, key: &Key, owner: &OwnerToken, ttl: Duration) -> StoreFuture<bool> {
+        self.0.renew(key, owner, ttl)
+    }
+
+    fn release(&self, key: &Key, owner: &OwnerToken) -> StoreFuture<bool> {
+        self.0.release(key, owner)
+    }
+
+    fn inspect(&self, key: &Key) -> StoreFuture<Option<Holder>> {
+        self.0.inspect(key)
+    }
+
+    fn done(&self, key: &Key) -> StoreFuture<Option<Done>> {
+        self.0.done(key)
+    }
+
+    fn forget(&self, _: &Key, _: HolderId) -> StoreFuture<bool> {
+        Box::pin(async {
+            sleep(SECOND).await;
+            Ok(false)
+        })
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn recompute_gives_up_on_a_record_that_survives_its_deletion() {
+    let store = MemoryStore::new();
+    let earlier = LockManager::builder().store(store.clone()).build().unwrap();
+    RUNS.set(0);
+    with_manager(earlier, by_nothing()).await.unwrap();
+    let locks = LockManager::builder().store(NeverForgets(store)).build().unwrap();
+    let outcome = in_time(SECOND * 10, with_manager(locks, cached_list())).await;
+    assert!(matches!(outcome, Err(LockError::AlreadyDone { .. })), "{outcome:?}");
 }
 
 /// A local hand-over keeps the owner token, so the old and the new record would have the same id.
