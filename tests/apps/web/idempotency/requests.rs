@@ -63,7 +63,7 @@ async fn a_quoted_key_equals_the_unquoted_key() {
 async fn the_parameters_of_a_quoted_key_are_ignored() {
     let app = App::taking(SECOND, layer().require_key(false));
     assert_eq!(app.send(pay("a")).await.summary(), "200 1");
-    for key in [r#""a";x=1"#, r#""a";x"#, r#""a"; x=?1;y=:YQ==:"#, r#""a";x="b, \";c";y=%"d""#] {
+    for key in [r#""a";x=1"#, r#""a";x"#, r#""a";*x"#, r#""a"; x=?1;y=:YQ==:"#, r#""a";x="b, \";c";y=%"d""#] {
         assert_eq!(app.send(pay(key)).await.summary(), "200 1 replayed", "{key}");
     }
     for key in [r#""a";"#, r#""a";=1"#, r#""a";x="b"#, r#""a";x=1, "b""#, r#""a";x=1,"b""#, r#""a" ;x"#] {

@@ -189,6 +189,17 @@ async fn a_large_response_arrives_intact_and_its_retries_get_409() {
     }
 }
 
+/// A server relies on both to decide when a response is complete.
+#[tokio::test(start_paused = true)]
+async fn a_response_body_reports_its_remaining_length_and_its_end() {
+    for layer in [layer(), layer().max_response_bytes(2)] {
+        let mut body = App::new(layer, async |_, _| "abc").call(pay("a")).await.into_body();
+        assert_eq!((body.size_hint().exact(), body.is_end_stream()), (Some(3), false));
+        body.frame().await.unwrap().unwrap();
+        assert_eq!((body.size_hint().exact(), body.is_end_stream()), (Some(0), true));
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_response_with_huge_headers_is_not_stored() {
     let app = App::new(layer(), async |_, _| [("echo", "x".repeat(70_000))]);
