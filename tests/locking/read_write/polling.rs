@@ -92,4 +92,19 @@ async fn a_polling_writer_that_gave_up_stops_holding_readers_back() {
 
     assert!(!Client::writer(&store).request_after(0).await);
     assert_eq!(server.waiters_of(REDIS_KEY).await, 1, "the next writer has removed the old entry");
+    let queue = server.wait_queue_of(REDIS_KEY).await.unwrap();
+    assert!(server.command::<i64>(&["PTTL", &queue]).await > 0, "the queue has no TTL");
+}
+
+#[tokio::test]
+async fn a_polling_reader_that_lost_its_lease_does_not_release_the_next_holders() {
+    let (server, url) = start().await;
+    let store = open(&url);
+    for next in [Client::writer(&store), Client::reader(&store)] {
+        let lost = Client::reader(&store).holding(LONG).await;
+        server.command::<()>(&["FLUSHALL"]).await;
+        let next = next.holding(LONG).await;
+        assert!(!lost.try_release().await.unwrap());
+        next.release().await;
+    }
 }

@@ -49,6 +49,58 @@ async fn the_lock_expires_with_the_longest_lease() {
     assert!(remaining(&server).await > MINUTE * 2, "after the remaining lease was extended");
 }
 
+/// Without the set, the next reader to leave would count as the last one, and would let a writer in.
+#[tokio::test]
+async fn the_set_of_readers_expires_with_the_longest_lease() {
+    let (server, store) = start();
+    let set_ttl = async || {
+        let set = server.keys().await.into_iter().find(|key| key.contains("\u{1f}s")).unwrap();
+        Duration::from_millis(server.command(&["PTTL", &set]).await)
+    };
+    let first = Client::reader(&store).holding(MINUTE).await;
+    assert!(set_ttl().await <= MINUTE);
+    assert!(first.renew(LONG).await.unwrap());
+    assert!(set_ttl().await > MINUTE * 2, "after a renewal");
+    first.release().await;
+
+    let (writing, waiting) = (Client::writer(&store).holding(LONG).await, Client::reader(&store));
+    assert!(!waiting.request_after(0).await);
+    writing.release().await;
+    assert!(waiting.request_after(0).await);
+    assert!(set_ttl().await > MINUTE * 2, "after a wait");
+}
+
+#[tokio::test]
+async fn a_reader_whose_request_is_sent_twice_is_granted_again_while_a_writer_waits() {
+    let (_server, store) = start();
+    let reading = Client::reader(&store).holding(LONG).await;
+    assert!(!Client::writer(&store).request_after(10).await);
+    reading.holding(LONG).await;
+}
+
+#[tokio::test]
+async fn a_reader_leaves_the_queue_when_it_gives_up_or_joins_the_others() {
+    let (server, store) = start();
+    let _reading = Client::reader(&store).holding(LONG).await;
+    let (writer, leaving, joining) = (Client::writer(&store), Client::reader(&store), Client::reader(&store));
+    for (waiter, waited) in [(&writer, 10), (&leaving, 0), (&joining, 0)] {
+        assert!(!waiter.request_after(waited).await);
+    }
+    leaving.release().await;
+    writer.release().await;
+    assert!(joining.request_after(0).await);
+    assert_eq!(server.waiters_of(REDIS_KEY).await, 0);
+}
+
+#[tokio::test]
+async fn no_reader_joins_that_the_acl_would_not_let_release() {
+    let (server, store) = start();
+    let _reading = Client::reader(&store).holding(LONG).await;
+    server.command::<()>(&["ACL", "SETUSER", "default", "-zrem"]).await;
+    let error = reader(&connect(server.url()).await).acquire().await.unwrap_err();
+    assert!(error.to_string().contains("`+zrem`"), "{error}");
+}
+
 #[tokio::test]
 async fn a_set_of_readers_that_was_evicted_expires_again() {
     let (server, store) = start();
@@ -162,6 +214,18 @@ async fn opening_the_key_deletes_the_broken_readers() {
     let broken = Client::reader(&store).holding(LONG).await;
     break_readers(&server).await;
     let _newcomer = Client::reader(&store).holding(LONG).await;
+    assert!(!broken.renew(LONG).await.unwrap());
+}
+
+#[tokio::test]
+async fn a_broken_reader_does_not_return_when_a_waiting_reader_opens_the_key() {
+    let (server, store) = start();
+    let broken = Client::reader(&store).holding(LONG).await;
+    break_readers(&server).await;
+    let (writing, waiting) = (Client::writer(&store).holding(LONG).await, Client::reader(&store));
+    assert!(!waiting.request_after(0).await);
+    writing.release().await;
+    assert!(waiting.request_after(0).await);
     assert!(!broken.renew(LONG).await.unwrap());
 }
 

@@ -34,6 +34,7 @@ mod passed_over;
 mod permits;
 mod queue_requests;
 mod queueing_store;
+mod redis_requests;
 mod retries;
 mod round_trips;
 mod script;

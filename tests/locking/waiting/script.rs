@@ -105,6 +105,11 @@ async fn owners_ask_in_turn_and_the_first_that_came_is_next() {
         (&owner('b'), "", Some(&a), "1", 0),
         (&owner('a'), "", None, "1", 0),
         (&owner('a'), "", None, "0", 0),
+        // A waiter gives up, and does not know its entry.
+        ("", "", Some(&a), "1", 0),
+        ("", "", Some(&b), "waits for a", 1),
+        (&owner('b'), "", None, "1", 0),
+        (&owner('a'), "", None, "1", 0),
     ] {
         let before = queue.value().await;
         let was = queue.run(ended, left, asks.map(String::as_str)).await;
@@ -134,6 +139,34 @@ async fn a_lock_with_the_mark_goes_to_the_queue_before_a_waiter_that_its_release
         queue.run("", "", Some(&entry(name, 0, false, "ears"))).await;
     }
     assert_eq!(queue.run(&owner('a'), "", Some(&entry('c', 0, false, "ears"))).await, "waits");
+    // The next release must go to the queue too.
+    assert!(queue.value().await.starts_with(&format!("{} +", owner('b'))));
+}
+
+#[tokio::test]
+async fn an_expired_lock_goes_to_a_requester_that_has_waited_longer_than_the_queue() {
+    let queue = Queue::new().await;
+    for name in ['a', 'b'] {
+        queue.run("", "", Some(&entry(name, 0, false, "ears"))).await;
+    }
+    queue.server.expire("k").await;
+    assert_eq!(queue.run("", "", Some(&entry('c', 60_000, false, "ears"))).await, "1");
+    assert_eq!(queue.entries().await.len(), 1);
+}
+
+#[tokio::test]
+async fn a_release_succeeds_and_its_waiter_polls_if_the_server_rejects_that_waiters_request() {
+    let queue = Queue::new().await;
+    queue.run("", "", Some(&entry('a', 0, false, "ears"))).await;
+    queue.server.command::<()>(&["LPUSH", "counter", "another type"]).await;
+    assert_eq!(queue.run(&owner('a'), "", Some(&entry('b', 0, true, "ears"))).await, "polls");
+    assert_eq!(queue.value().await, "");
+
+    for name in ['a', 'b'] {
+        queue.run("", "", Some(&entry(name, 0, false, "ears"))).await;
+    }
+    queue.server.command::<()>(&["ACL", "SETUSER", "default", "-zadd"]).await;
+    assert_eq!(queue.run(&owner('a'), "", Some(&entry('c', 0, false, "ears"))).await, "polls");
     assert!(queue.value().await.starts_with(&owner('b')));
 }
 
@@ -206,6 +239,7 @@ async fn a_key_is_polled_beside_other_libraries_and_versions() {
         let [notes, kept]: [i64; 2] =
             [queue.server.command(&["PTTL", "note"]).await, queue.server.command(&["PTTL", "earlier"]).await];
         assert!(kept <= notes, "{kept} {notes}");
+        assert_eq!(kept > 0, holder.is_some(), "the hash has a PTTL of {kept}");
         // A free key is taken, but not by a newcomer, and a release names nobody.
         queue.server.command::<u8>(&["DEL", "k"]).await;
         assert_eq!(queue.run("", "", Some(&entry('a', 0, false, "ears"))).await, "polls");
