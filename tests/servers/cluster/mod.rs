@@ -16,10 +16,12 @@ mod kinds;
 mod load;
 mod lookups;
 mod migration;
+mod redirects;
 mod refusals;
 mod rejecting_nodes;
 mod resource;
 mod setup;
+mod store;
 mod supplied_connections;
 
 /// Shorter than the default TTL, so that an expiry cannot pass for a release.

@@ -29,6 +29,7 @@ mod custom_stores;
 mod demotion;
 mod diagnosis;
 mod forms;
+mod idle_connections;
 mod known_proxies;
 mod messages;
 mod opened_stores;

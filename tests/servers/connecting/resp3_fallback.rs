@@ -10,7 +10,7 @@ use std::{
 };
 
 use distlock::{LockManager, Release};
-use futures_util::future::join_all;
+use futures_util::{FutureExt, future::join_all};
 use redis::cmd;
 use test_support::{
     DelayingProxy, Delays, Proxy, RedisServer, RewritingProxy, Words, eventually, free_port, in_time,
@@ -163,6 +163,23 @@ async fn a_call_does_not_overtake_the_background_release_before_it() {
 }
 
 #[tokio::test]
+async fn a_command_that_is_no_longer_polled_on_the_old_connection_does_not_block_calls_forever() {
+    let server = RedisServer::start();
+    let closing = Handshakes::closing(server.port(), u32::MAX).await;
+    let switch = Proxy::to(closing.proxy.port()).await;
+    let locks = long_timeouts::connect(switch.url()).await.unwrap();
+    let mut stalled = Box::pin(locks.inspect("k"));
+    assert!(stalled.as_mut().now_or_never().is_none());
+    switch.redirect(server.port());
+    eventually(SOON, async || managers(&server).await == 2).await;
+    // This leaves time for the new connection to pass its check.
+    closing.during(&server, 3).await;
+    let call = tokio::spawn(locks.lock("k").acquire());
+    closing.during(&server, 25).await;
+    in_time(SOON, call).await.unwrap().unwrap();
+}
+
+#[tokio::test]
 async fn the_tests_end_after_a_minute_and_a_new_connection_keeps_their_backoff() {
     let server = RedisServer::start();
     let handshakes = Handshakes::closing(server.port(), u32::MAX).await;
@@ -197,8 +214,13 @@ async fn the_tests_end_at_shutdown() {
 #[tokio::test]
 async fn a_server_that_does_not_know_hello_is_not_tested() {
     let server = RedisServer::start();
-    let unknown = RewritingProxy::error("ERR unknown command 'HELLO'");
-    let handshakes = Handshakes::failing(server.port(), u32::MAX, unknown).await;
-    let _locks = handshakes.connect().await;
-    assert_eq!(handshakes.during(&server, 70).await, 0);
+    for reply in [
+        "ERR unknown command 'HELLO'",
+        "NOPROTO unsupported protocol version",
+        "NOPERM this user has no permissions to run the 'hello' command",
+    ] {
+        let handshakes = Handshakes::failing(server.port(), u32::MAX, RewritingProxy::error(reply)).await;
+        let _locks = handshakes.connect().await;
+        assert_eq!(handshakes.during(&server, 70).await, 0, "{reply}");
+    }
 }

@@ -7,7 +7,7 @@ use std::sync::{
 
 use distlock::{LockManager, StoreErrorKind};
 use futures_util::stream::{BoxStream, repeat_with};
-use redis::{BasicAuth, RedisResult, StreamingCredentialsProvider};
+use redis::{BasicAuth, ErrorKind, RedisResult, StreamingCredentialsProvider};
 use test_support::{RedisServer, eventually};
 use tokio::sync::watch;
 
@@ -155,6 +155,38 @@ async fn a_new_connection_uses_the_old_login_until_the_server_accepts_a_later_on
     add_user(&server, "second").await;
     users.send_replace("second");
     eventually(SOON, async || opened.is_subset(&connections(&server, "second", true).await)).await;
+}
+
+#[tokio::test]
+async fn a_new_connection_falls_back_to_the_latest_login_that_the_server_has_accepted() {
+    let (server, users) = (RedisServer::start(), watch::Sender::new("first"));
+    add_user(&server, "first").await;
+    add_user(&server, "second").await;
+    let locks = connect(&server.url(), &users).await;
+    users.send_replace("second");
+    eventually(SOON, async || !connections(&server, "second", true).await.is_empty()).await;
+    server.command::<()>(&["ACL", "DELUSER", "first"]).await;
+    users.send_replace("never-added");
+    server.close_connections().await;
+    works(&locks).await;
+}
+
+/// Yields one login, and then an error whenever it is polled.
+struct AlwaysFailing;
+
+impl StreamingCredentialsProvider for AlwaysFailing {
+    fn subscribe(&self) -> BoxStream<'static, RedisResult<BasicAuth>> {
+        let mut login = Some(BasicAuth::new("first".to_owned(), "first".to_owned()));
+        Box::pin(repeat_with(move || login.take().ok_or_else(|| (ErrorKind::Client, "no token").into())))
+    }
+}
+
+#[tokio::test]
+async fn a_provider_that_keeps_failing_does_not_block_the_runtime() {
+    let server = RedisServer::start();
+    add_user(&server, "first").await;
+    works(&long_timeouts::builder().url(server.url()).credentials(AlwaysFailing).connect().await.unwrap())
+        .await;
 }
 
 /// Repeats the current user whenever it is polled.

@@ -5,11 +5,12 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use distlock::{LockGuard, LockManager};
 use test_support::{RedisServer, RewritingProxy, Watched, eventually};
+use tokio::time;
 
 use super::{SOON, asking::sentinels_naming, votes::report};
 use crate::long_timeouts;
@@ -116,4 +117,25 @@ async fn a_lone_stale_sentinel_does_not_move_the_manager() {
     service.report_the_other_server(0).await;
     service.sentinels[1..].iter_mut().for_each(RedisServer::stop);
     service.assert_stays().await;
+}
+
+#[tokio::test]
+async fn the_votes_end_with_the_rejections() {
+    let mut service = Service::start().await;
+    // A vote ends at the first majority, which must include the sentinel whose queries are counted.
+    service.sentinels[2].stop();
+    let before = service.queries.load(Relaxed);
+    service.require_replicas("1").await;
+    service.locks.lock("k").acquire().await.unwrap_err();
+    service.require_replicas("0").await;
+    for _ in 0..10 {
+        time::pause();
+        time::advance(Duration::from_secs(1)).await;
+        time::resume();
+        // This leaves time for a vote that is due.
+        time::sleep(Duration::from_millis(20)).await;
+    }
+    // One can be left over from `connect`, and the call's cleanup can be rejected too.
+    let votes = service.queries.load(Relaxed) - before;
+    assert!(votes <= 3, "{votes} votes");
 }
