@@ -3,15 +3,15 @@
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::Duration,
 };
 
-use distlock::{LockError, LostReason, Release};
-use test_support::{RedisServer, RewritingProxy, Words, eventually};
+use distlock::{Key, LockError, LostReason, Release, Store};
+use test_support::{RedisServer, RewritingProxy, Words, eventually, in_time};
 
-use super::{SOON, lazy, own_releases};
+use super::{SOON, lazy, own_releases, wait_in_queue};
 use crate::long_timeouts;
 
 const FORBIDDEN: &str = "NOPERM this user has no permissions to run the eval command or its subcommand";
@@ -198,4 +198,78 @@ async fn release_after_scripts_were_forbidden(release: Release) {
         eventually(SOON, async || server.keys().await.is_empty()).await;
     }
     assert_eq!(server.keys().await, [""; 0]);
+}
+
+#[tokio::test]
+async fn a_delayed_forget_keeps_a_newer_record_without_scripts() {
+    let server = RedisServer::start();
+    let (proxy, _) = without_scripts(&server, &["DELEX", "SET IFEQ"]).await;
+    let (locks, store) = (lazy(&proxy.url()), long_timeouts::open(&proxy.url()).unwrap());
+    let key = Key::new("lock", "nightly").unwrap();
+    let work = async || locks.lock("nightly").once(SOON * 30).run_once(async { Ok::<_, ()>(()) }).await;
+    work().await.unwrap().unwrap();
+    let older = store.done(&key).await.unwrap().unwrap().holder.id().unwrap();
+    assert!(store.forget(&key, older).await.unwrap());
+    work().await.unwrap().unwrap();
+    assert!(!store.forget(&key, older).await.unwrap());
+    let repeated = work().await;
+    assert!(matches!(repeated, Err(LockError::AlreadyDone { .. })), "{repeated:?}");
+}
+
+#[tokio::test]
+async fn work_is_recorded_after_scripts_were_forbidden() {
+    let (server, is_forbidden) = (RedisServer::start(), Arc::new(AtomicBool::new(false)));
+    let forbids = Arc::clone(&is_forbidden);
+    let rewrite = move |words: Words| match *texts(&words) {
+        ["EVAL" | "EVALSHA", ..] if forbids.load(Ordering::Relaxed) => RewritingProxy::error(FORBIDDEN),
+        ["DELIFEQ", ..] => script(DELETE, &words[1..]),
+        ["SET", key, new, "IFEQ", old, "PX", ttl] => {
+            script(SET, &[key.into(), new.into(), old.into(), ttl.into()])
+        }
+        _ => words,
+    };
+    let proxy = RewritingProxy::to(server.port(), rewrite).await;
+    let forbid_scripts = async {
+        is_forbidden.store(true, Ordering::Relaxed);
+        Ok::<_, ()>(())
+    };
+    let locks = lazy(&proxy.url());
+    let job = || locks.lock("nightly").once(SOON * 30);
+    job().run_once(forbid_scripts).await.unwrap().unwrap();
+    let repeated = job().acquire().await;
+    assert!(matches!(repeated, Err(LockError::AlreadyDone { .. })), "{repeated:?}");
+}
+
+#[tokio::test]
+async fn releases_use_delifeq_on_valkey_9_and_still_hand_over_once_it_is_denied() {
+    const VALKEY_INFO: &str = r"return 'valkey_version:9.0.0\r\n' .. redis.call('INFO')";
+    let (server, is_denied) = (RedisServer::start(), Arc::new(AtomicBool::new(false)));
+    let deletes = Arc::new(AtomicUsize::new(0));
+    let (denies, count) = (Arc::clone(&is_denied), Arc::clone(&deletes));
+    let rewrite = move |words: Words| match *texts(&words) {
+        ["INFO", ..] => ["EVAL", VALKEY_INFO, "0"].map(Vec::from).into(),
+        ["DELIFEQ", ..] if denies.load(Ordering::Relaxed) => {
+            RewritingProxy::error("NOPERM this user has no permissions to run the delifeq command")
+        }
+        ["DELIFEQ", ..] => {
+            count.fetch_add(1, Ordering::Relaxed);
+            script(DELETE, &words[1..])
+        }
+        _ => words,
+    };
+    let proxy = RewritingProxy::to(server.port(), rewrite).await;
+    let locks = long_timeouts::connect(proxy.url()).await.unwrap();
+    // A lease that has lasted for a second is released by a script, which can happen on a busy host.
+    eventually(SOON, async || {
+        locks.lock(uuid::Uuid::new_v4().to_string()).acquire().await.unwrap().release().await.unwrap();
+        deletes.load(Ordering::Relaxed) > 0
+    })
+    .await;
+
+    is_denied.store(true, Ordering::Relaxed);
+    let held = locks.lock("k").acquire().await.unwrap();
+    let waiter = wait_in_queue(&server, &lazy(&server.url())).await;
+    held.release().await.unwrap();
+    assert!(server.has("lock:k").await, "the key was not handed over");
+    in_time(SOON, waiter).await.unwrap().release().await.unwrap();
 }

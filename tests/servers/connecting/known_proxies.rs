@@ -106,7 +106,7 @@ impl Outage {
 /// twemproxy closes the connection on a command that it cannot route by a key. A mock does the same.
 async fn twemproxy(server: &RedisServer, outage: Outage) -> RewritingProxy {
     RewritingProxy::to(server.port(), move |words| {
-        let supported = ["PING", "GET", "SET", "PTTL", "EXISTS", "ZCARD", "EVAL", "EVALSHA"];
+        let supported = ["PING", "GET", "SET", "PTTL", "EXISTS", "ZCARD", "ZRANGE", "EVAL", "EVALSHA"];
         let is_supported = supported.iter().any(|name| name.as_bytes() == words[0]);
         if is_supported && !is_script_without_keys(&words) { outage.forward(words) } else { Words::new() }
     })
@@ -119,6 +119,16 @@ async fn locks_work_behind_twemproxy() {
     let mock = twemproxy(&server, Outage::default()).await;
     locks_work_through(&mock.url(), &server).await;
     diagnosis_reports_polling(&mock.url()).await;
+}
+
+#[tokio::test]
+async fn inspection_reports_high_permits_behind_twemproxy() {
+    let server = RedisServer::start();
+    let (locks, mock) = (lazy(&server.url()), twemproxy(&server, Outage::default()).await);
+    let semaphore = || locks.lock("provider").permits(100);
+    let guards = [semaphore().acquire().await.unwrap(), semaphore().acquire().await.unwrap()];
+    assert!(guards[1].permit() >= 64);
+    assert_eq!(lazy(&mock.url()).inspect_all("provider").await.unwrap().len(), guards.len());
 }
 
 /// How a version of Envoy responds to `INFO`.

@@ -2,14 +2,16 @@
 
 use std::sync::{Arc, Mutex};
 
-use distlock::LockError;
+use distlock::{Acquired, Enqueue, Key, LockError, OwnerToken, Store, StoreFuture};
+use futures_util::FutureExt;
 use test_support::{Proxy, RedisServer, eventually, in_time};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, copy},
     net::{TcpListener, TcpStream},
+    time::Instant,
 };
 
-use super::{SOON, works};
+use super::{SOON, reply_proxy, works};
 use crate::long_timeouts;
 
 /// Bytes that are sent to the client once, in front of the next reply.
@@ -84,4 +86,57 @@ async fn no_reply_is_trusted_after_a_reply_of_the_wrong_type() {
     for server in [RedisServer::start(), resp2_only] {
         a_held_key_is_not_granted_after(":7\r\n", &server).await;
     }
+}
+
+/// The ACL has changed since `connect`, so the connection has sent a `SUBSCRIBE` that is never confirmed.
+#[tokio::test]
+async fn a_confirmation_after_a_denied_subscribe_grants_no_lock() {
+    let (server, next) = (RedisServer::start(), Stray::default());
+    let proxy = Proxy::to(inserting(Arc::clone(&next), server.port()).await).await;
+    let store = long_timeouts::open(&proxy.url()).unwrap();
+    assert!(matches!(acquire(&store, "held").await, Ok(Acquired::Granted { .. })));
+    server.command::<()>(&["ACL", "SETUSER", "default", "-subscribe"]).await;
+    wait_for_a_free_key(&store).await.unwrap();
+
+    let (mut free, held) = (acquire(&store, "free"), acquire(&store, "held"));
+    *next.lock().unwrap() = ">3\r\n+subscribe\r\n+channel\r\n:1\r\n";
+    // The first call is not polled again, so it cannot notice its reply.
+    assert!((&mut free).now_or_never().is_none());
+    let held = in_time(SOON, held).await;
+    assert!(!matches!(held, Ok(Acquired::Granted { .. })), "{held:?}");
+}
+
+#[tokio::test]
+async fn no_reply_is_trusted_after_an_extra_reply_before_the_confirmation_of_subscribe() {
+    let server = RedisServer::start();
+    let url = reply_proxy::start(server.port(), |frame, _| {
+        if frame[0] == b">3\r\n" && frame[1].ends_with(b"\nsubscribe\r\n") {
+            frame.insert(0, b"+OK\r\n".to_vec());
+        }
+    })
+    .await;
+    let port = url.trim_end_matches('/').rsplit(':').next().unwrap();
+    let proxy = Proxy::to(port.parse().unwrap()).await;
+    let store = long_timeouts::open(&proxy.url()).unwrap();
+    assert!(matches!(acquire(&store, "held").await, Ok(Acquired::Granted { .. })));
+    proxy.let_replies_flow(false);
+    let waiter = tokio::spawn(wait_for_a_free_key(&store));
+    eventually(SOON, async || server.calls(&["subscribe"]).await == 1).await;
+
+    let [mut free, mut held] = ["free", "held"].map(|name| acquire(&store, name));
+    assert!((&mut free).now_or_never().is_none() && (&mut held).now_or_never().is_none());
+    proxy.let_replies_flow(true);
+    let _ = in_time(SOON, waiter).await.unwrap();
+    let held = in_time(SOON, held).await;
+    assert!(!matches!(held, Ok(Acquired::Granted { .. })), "{held:?}");
+}
+
+fn acquire(store: &impl Store, name: &str) -> StoreFuture<Acquired> {
+    store.acquire(&Key::new("lock", name).unwrap(), &OwnerToken::random(), SOON * 30, false)
+}
+
+/// Makes the store's connection subscribe.
+fn wait_for_a_free_key(store: &impl Store) -> StoreFuture<Acquired> {
+    let (key, enqueue) = (Key::new("lock", "k").unwrap(), Enqueue::new(Instant::now()).contended(true));
+    store.acquire_or_enqueue(&key, &OwnerToken::random(), SOON, false, enqueue)
 }
