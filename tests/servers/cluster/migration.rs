@@ -2,10 +2,12 @@
 
 use std::sync::{Arc, Mutex};
 
-use distlock::{LockError, LockManager, StoreErrorKind};
+use distlock::{Acquired, Enqueue, LockError, LockManager, OwnerToken, Store, StoreErrorKind};
 use test_support::{RedisCluster, eventually, in_time};
 
-use super::{MINUTE, SOON, connect, is_left_alone, load::Load, own, shared};
+use super::{
+    HOUR, MINUTE, SOON, assert_already_done, connect, is_left_alone, key, load::Load, own, shared, store_of,
+};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_moving_slot_has_one_holder_at_a_time_and_rising_fencing_tokens_and_loses_no_wake_up() {
@@ -88,6 +90,60 @@ async fn at_least_keeps_its_key_on_both_sides_of_a_move() {
         let next = job(side).await;
         assert!(matches!(next, Err(LockError::Busy { .. })), "at the {side}: {next:?}");
         released.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_call_with_once_finds_its_record_or_starts_while_its_slot_moves() {
+    let cluster = own().await;
+    let locks = connect(&cluster).await;
+    let tag = cluster.name_at("{once-", 0).await + "}";
+    let slot = cluster.slot_of(&format!("lock:{tag}")).await;
+    let job = |name| locks.lock(format!("{tag}:{name}")).once(HOUR);
+    job("earlier").run_once(async { Ok::<_, ()>(()) }).await.unwrap().unwrap();
+    let from = cluster.first_owner_of(slot);
+    let to = (from + 1) % 3;
+    cluster.begin_move(slot, from, to).await;
+    assert_already_done(&job("earlier").acquire().await);
+    cluster.move_keys(slot, from, to).await;
+    assert_already_done(&job("earlier").acquire().await);
+    let end_move = async {
+        cluster.end_move(slot, to).await;
+        Ok::<_, ()>(())
+    };
+    job("later").run_once(end_move).await.unwrap().unwrap();
+    assert_already_done(&job("later").acquire().await);
+}
+
+/// The waiter has missed its hand-over, and its next request is its first one on the new node.
+#[tokio::test]
+async fn a_waiter_takes_no_second_permit_after_its_slot_has_moved() {
+    let cluster = own().await;
+    let store = store_of(&cluster);
+    for permits in [2, 65] {
+        let name = format!("semaphore-{permits}");
+        let (semaphore, waiter) = (key(&name).with_permits(permits), OwnerToken::random());
+        let mut holders = vec![waiter; permits];
+        for _ in 0..permits {
+            let owner = OwnerToken::random();
+            let reply = store.acquire(&semaphore, &owner, HOUR, false).await;
+            let Ok(Acquired::Granted { permit, .. }) = reply else { panic!("{reply:?}") };
+            holders[permit] = owner;
+        }
+        let enqueue = Enqueue::new(tokio::time::Instant::now());
+        let request = || store.acquire_or_enqueue(&semaphore, &waiter, HOUR, false, enqueue);
+        request().await.unwrap();
+        for permit in [1, 0] {
+            assert!(store.release(&semaphore.at_permit(permit), &holders[permit]).await.unwrap());
+        }
+        let slot = cluster.slot_of(&format!("lock:{name}")).await;
+        let from = cluster.first_owner_of(slot);
+        let to = (from + 1) % 3;
+        cluster.begin_move(slot, from, to).await;
+        cluster.move_keys(slot, from, to).await;
+        cluster.end_move(slot, to).await;
+        request().await.unwrap();
+        assert_eq!(store.inspect_all(&semaphore).await.unwrap().len(), permits - 1, "{permits} permits");
     }
 }
 

@@ -118,6 +118,15 @@ async fn a_restart_is_noticed_without_a_run_id() {
     restarts_are_noticed(&mut servers, url).await;
 }
 
+#[tokio::test]
+async fn a_node_with_a_run_id_needs_no_uptime() {
+    let servers = servers::<3>();
+    let (url, _proxies) = behind_proxies(&servers, || without(&["uptime_in_seconds"])).await;
+    let delay = Duration::from_millis(500);
+    let locks = long_timeouts::builder().url(url).restart_delay(delay).ttl(delay).connect().await.unwrap();
+    assert!(locks.inspect("k").await.unwrap().is_none());
+}
+
 /// A server that is about to start, or its proxy, closes the first connections.
 #[tokio::test]
 async fn a_restart_is_noticed_after_hang_ups_at_first_contact() {

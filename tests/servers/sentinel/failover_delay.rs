@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use distlock::{LockError, LockManager, StoreErrorKind};
+use distlock::{Key, LockError, LockManager, OwnerToken, RedisStore, Store, StoreErrorKind};
 use test_support::{Proxy, RedisServer, Watched, eventually, free_port, in_time};
 use tokio::{runtime::Builder, sync::oneshot};
 
@@ -62,6 +62,33 @@ async fn the_delay_counts_from_the_first_meeting_for_all_managers() {
     let later = connect().await;
     later.lock("k").ttl(Duration::from_secs(3)).acquire().await.unwrap().release().await.unwrap();
     assert_eq!(server.keys().await.len(), 1, "{:?}", server.keys().await);
+}
+
+#[tokio::test]
+async fn no_kind_of_lease_is_granted_or_restored_during_the_delay() {
+    let server = RedisServer::start();
+    let url = format!("{}&failover_delay=1h", server.url_with_long_timeouts());
+    let locks = LockManager::connect(&url).await.unwrap();
+    let lock = || locks.lock("k");
+    for request in [lock().once(SOON), lock().fenced(), lock().permits(2), lock().shared()] {
+        let error = request.acquire().await.unwrap_err();
+        assert!(error.to_string().contains("failover_delay"), "{error}");
+    }
+    let (store, key) = (RedisStore::open(&url).unwrap(), Key::new("lock", "k").unwrap());
+    let error = store.take_again(&key, &OwnerToken::random(), TTL, None).await.unwrap_err();
+    assert!(error.to_string().contains("failover_delay"), "{error}");
+}
+
+/// If the record of the promotion expired, the delay would start again without a failover.
+#[tokio::test]
+async fn each_new_connection_extends_the_record_of_the_promotion() {
+    let server = RedisServer::start();
+    let url = format!("{}?failover_delay=1h", server.url());
+    long_timeouts::connect(&url).await.unwrap();
+    let record = server.keys().await.remove(0);
+    server.command::<()>(&["EXPIRE", &record, "600"]).await;
+    long_timeouts::connect(&url).await.unwrap();
+    assert!(server.command::<i64>(&["TTL", &record]).await > 600);
 }
 
 /// A release that is sent again may be that of an owner which had handed the key over before the failover.

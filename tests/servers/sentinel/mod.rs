@@ -9,6 +9,7 @@ use crate::long_timeouts;
 mod asking;
 mod failover;
 mod failover_delay;
+mod long_outages;
 mod planned_failover;
 mod rejections;
 mod replicas;
