@@ -1,4 +1,4 @@
-//! What operators see of a key that has both a holder and a completion record.
+//! Inspecting and listing a key that has both a holder and a completion record.
 
 use distlock::{Holder, HolderKind, Key};
 

@@ -93,14 +93,19 @@ async fn a_diagnosis_finds_a_directory_that_its_users_cannot_share() {
     assert_eq!(check_after("chmod -R ug+rwX .").await.0, CheckState::Ok);
 }
 
-#[tokio::test]
-async fn work_does_not_start_if_this_user_may_not_store_its_record() {
+fn used_by_unprivileged_child() -> TempDir {
     let directory = TempDir::new();
     fs::create_dir(directory.locks()).unwrap();
     if user_id() == 0 {
         chown(directory.locks(), Some(NOBODY), Some(NOBODY)).unwrap();
     }
     assert_eq!(lock_unprivileged(&directory), "ran");
+    directory
+}
+
+#[tokio::test]
+async fn work_does_not_start_if_this_user_may_not_store_its_record() {
+    let directory = used_by_unprivileged_child();
     child::shell(&directory.locks(), "rm records/*/*; chmod a-w records/*");
     let outcome = lock_unprivileged(&directory);
     assert!(outcome.starts_with("Refused") && outcome.contains("/probe`"), "{outcome}");
@@ -108,12 +113,7 @@ async fn work_does_not_start_if_this_user_may_not_store_its_record() {
 
 #[test]
 fn a_shard_that_this_user_may_not_write_grants_nothing() {
-    let directory = TempDir::new();
-    fs::create_dir(directory.locks()).unwrap();
-    if user_id() == 0 {
-        chown(directory.locks(), Some(NOBODY), Some(NOBODY)).unwrap();
-    }
-    assert_eq!(lock_unprivileged(&directory), "ran");
+    let directory = used_by_unprivileged_child();
     set_mode(&directory.locks().join(SHARD_OF_K), 0o400);
     let outcome = lock_unprivileged(&directory);
     assert!(outcome.starts_with("Refused: failed to open") && outcome.contains(SHARD_OF_K), "{outcome}");

@@ -53,7 +53,7 @@ async fn an_observer_does_not_create_a_deleted_directory_again() {
     let directory = TempDir::new();
     drop(connect(&directory).await);
     let observer = builder(&directory).observer().connect().await.unwrap();
-    // A manager waits for the longest TTL that it has requested, and otherwise for 30 s.
+    // After this request, any other manager would create the directory again `SHORT` after its deletion.
     let _ = observer.lock("k").ttl(SHORT).run(async {}).await;
     fs::rename(directory.locks(), directory.path().join("deleted")).unwrap();
     fs::remove_dir_all(directory.path().join("deleted")).unwrap();

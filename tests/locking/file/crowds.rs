@@ -11,7 +11,7 @@ use test_support::{TempDir, eventually};
 use tokio::task::unconstrained;
 
 use super::{
-    LONG, RECORD_OF_K, SHARD_OF_K, TIMEOUT, connect,
+    LONG, NEIGHBOUR_OF_K, RECORD_OF_K, SHARD_OF_K, TIMEOUT, connect,
     format::{body_of, install},
     key, open,
 };
@@ -49,7 +49,7 @@ async fn renewals_need_no_more_disk_space() {
 async fn an_expired_lease_is_removed_by_a_call_for_another_key_of_its_shard() {
     let directory = TempDir::new();
     let (store, ttl) = (open(&directory), Duration::from_millis(1));
-    store.acquire(&key("job 22"), &OwnerToken::random(), ttl, false).await.unwrap();
+    store.acquire(&key(NEIGHBOUR_OF_K), &OwnerToken::random(), ttl, false).await.unwrap();
     tokio::time::sleep(ttl * 2).await;
     connect(&directory).await.lock("k").run(async {}).await.unwrap();
     assert_eq!(body_of(&fs::read(directory.locks().join(SHARD_OF_K)).unwrap()), b"");

@@ -5,7 +5,7 @@ use std::fs;
 use distlock::{CheckState, CheckSubject, OwnerToken, Store, StoreErrorKind};
 use test_support::TempDir;
 
-use super::{LONG, RECORD_OF_K, SHARD_OF_K, assert_store_error, builder, connect, key, open};
+use super::{LONG, NEIGHBOUR_OF_K, RECORD_OF_K, SHARD_OF_K, assert_store_error, builder, connect, key, open};
 
 #[tokio::test]
 async fn a_shard_with_any_changed_byte_or_any_truncation_grants_nothing() {
@@ -71,8 +71,8 @@ async fn a_damaged_record_does_not_let_the_work_run_again() {
 async fn the_record_of_another_key_does_not_skip_the_work() {
     let directory = TempDir::new();
     let (locks, path) = (connect(&directory).await, directory.locks().join(RECORD_OF_K));
-    // This key has the same shard as `k`. The new name of its record stands in for a collision of their hashes.
-    locks.lock("job 22").once(LONG).acquire().await.unwrap().release().await.unwrap();
+    locks.lock(NEIGHBOUR_OF_K).once(LONG).acquire().await.unwrap().release().await.unwrap();
+    // Renaming the record simulates a hash collision.
     let record = fs::read_dir(path.parent().unwrap()).unwrap().next().unwrap().unwrap();
     fs::rename(record.path(), path).unwrap();
     assert!(locks.lock("k").once(LONG).acquire().await.unwrap().is_held());

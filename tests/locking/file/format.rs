@@ -138,6 +138,7 @@ async fn each_grant_stores_its_time() {
         let before = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_micros();
         store.acquire(&key("k").with_permits(2), &OwnerToken::random(), LONG, false).await.unwrap();
         let shard = fs::read(directory.locks().join(SHARD_OF_K)).unwrap();
+        // The time follows the key, its expiry and the length of its state.
         let granted = u64::from_le_bytes(body_of(&shard)[30..38].try_into().unwrap());
         assert!(u128::from(granted) >= before, "{granted} before {before}");
     }

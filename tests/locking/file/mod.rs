@@ -48,6 +48,9 @@ const AFTER_NEXT_CHECK: Duration = Duration::from_millis(1100);
 const SHARD_OF_K: &str = "shards/e9";
 const RECORD_OF_K: &str = "records/e9/e9eccabbb862fdd7fd2d6a6e3db41d55f871efdc";
 
+/// Another key with the same shard as `k`.
+const NEIGHBOUR_OF_K: &str = "job 22";
+
 fn key(name: &str) -> Key {
     Key::new("lock", name).unwrap()
 }

@@ -24,7 +24,7 @@ use test_support::{NOBODY, TempDir, eventually, user_id};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    AFTER_NEXT_CHECK, LONG, SHARD_OF_K, TIMEOUT, child, connect, key, open,
+    AFTER_NEXT_CHECK, LONG, NEIGHBOUR_OF_K, SHARD_OF_K, TIMEOUT, child, connect, key, open,
     system_calls::traced,
     takeover::{Process, is_busy, presence_files},
 };
@@ -92,7 +92,7 @@ fn allowing_takeover() -> OwnerToken {
     OwnerToken::parse(&text).unwrap()
 }
 
-/// The holder may continue with another store.
+/// Its lease must last, because the holder may renew it through another store.
 #[tokio::test]
 async fn a_store_that_is_dropped_while_another_process_tests_its_file_does_not_look_dead() {
     let directory = TempDir::new();
@@ -153,14 +153,14 @@ async fn a_new_waiter_is_not_overtaken_by_a_request_in_the_same_batch() {
 async fn a_record_that_has_just_replaced_an_expired_one_is_not_deleted() {
     let directory = TempDir::new();
     let (store, owner) = (open(&directory), OwnerToken::random());
-    let (key, in_same_shard) = (key("k"), key("job 22"));
-    for key in [&key, &in_same_shard] {
+    let (key, neighbour) = (key("k"), key(NEIGHBOUR_OF_K));
+    for key in [&key, &neighbour] {
         store.acquire(key, &owner, LONG, false).await.unwrap();
     }
     assert!(store.mark_done(&key, &owner, LONG, Duration::ZERO, "").await.unwrap());
 
-    // This completion wakes the task once it has found the expired record, and then stalls because nothing polls it.
-    let mut stalled = pin!(maybe_done(store.mark_done(&in_same_shard, &owner, LONG, LONG, "")));
+    // Poll this completion until its first wake-up. By then it has selected the expired record for deletion.
+    let mut stalled = pin!(maybe_done(store.mark_done(&neighbour, &owner, LONG, LONG, "")));
     let mut is_woken = false;
     poll_fn(|cx| if mem::replace(&mut is_woken, true) { Poll::Ready(()) } else { stalled.as_mut().poll(cx) })
         .await;

@@ -15,7 +15,7 @@ use super::{
     format::{EMPTY_SHARD, SHARD, YEAR_2100, bytes, install, with_body},
 };
 
-fn set_modified(path: &Path, time: SystemTime) {
+pub(super) fn set_modified(path: &Path, time: SystemTime) {
     File::open(path).unwrap().set_modified(time).unwrap();
 }
 

@@ -16,6 +16,7 @@ use super::{
     LONG, SHARD_OF_K, child, connect,
     format::{EMPTY_SHARD, SHARD, bytes, install, with_body},
     key, open,
+    reboots::set_modified,
 };
 
 /// The files of the key `job`.
@@ -100,12 +101,16 @@ fn a_completion_record_and_every_name_above_it_are_synced_before_the_call_return
     }
 }
 
-/// The reservation of a fencing token also syncs the lock directory, but most jobs have no token.
-#[test]
-fn the_directory_for_completion_records_is_synced_without_a_fencing_token() {
-    let trace = Trace::record();
+/// The sync for the child's fencing token does not count, because most jobs have no token.
+#[track_caller]
+fn assert_records_directory_is_synced(trace: &Trace) {
     let created = trace.find(0, "rename", &format!("\"{}/records\"", trace.root));
     assert!(trace.find_sync(created, &trace.root) < trace.find(0, "linkat", "/fence-"), "{:#?}", trace.calls);
+}
+
+#[test]
+fn the_directory_for_completion_records_is_synced_without_a_fencing_token() {
+    assert_records_directory_is_synced(&Trace::record());
 }
 
 #[tokio::test]
@@ -113,9 +118,7 @@ async fn the_directory_for_completion_records_is_synced_after_a_cleaner_has_remo
     let directory = TempDir::new();
     drop(connect(&directory).await);
     fs::remove_dir(directory.locks().join("records")).unwrap();
-    let trace = Trace::record_in(&directory);
-    let created = trace.find(0, "rename", &format!("\"{}/records\"", trace.root));
-    assert!(trace.find_sync(created, &trace.root) < trace.find(0, "linkat", "/fence-"), "{:#?}", trace.calls);
+    assert_records_directory_is_synced(&Trace::record_in(&directory));
 }
 
 #[test]
@@ -214,7 +217,7 @@ async fn a_process_that_is_killed_before_any_change_leaves_a_usable_directory() 
 }
 
 fn install_from_earlier_boot(directory: &TempDir, shard: &[u8]) {
-    fs::File::open(install(directory, SHARD_OF_K, shard)).unwrap().set_modified(UNIX_EPOCH).unwrap();
+    set_modified(&install(directory, SHARD_OF_K, shard), UNIX_EPOCH);
 }
 
 #[tokio::test]

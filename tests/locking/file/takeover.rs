@@ -366,7 +366,7 @@ async fn a_renewal_restores_the_mark_and_a_deleted_file() {
     assert!(!is_busy(&connect(&directory).await).await);
 }
 
-/// The command would not have a new file open, so the end of the holder would free the key while the command runs.
+/// The command has no descriptor for a new file, so the holder's exit would free the key while the command still runs.
 #[tokio::test]
 async fn a_holder_that_has_shared_its_file_with_a_command_does_not_replace_the_file() {
     let directory = TempDir::new();
@@ -414,7 +414,7 @@ async fn a_new_store_leaves_the_files_of_other_programs_alone() {
     let directory = TempDir::new();
     let empty = install(&directory, "alive/notes", b"");
     let with_contents = install(&directory, "alive/00000000000000ab", b"notes");
-    // Opening this one would block forever.
+    // Opening a FIFO would block forever.
     let pipe = directory.locks().join("alive/00000000000000cd");
     child::shell(&directory.locks(), "mkfifo alive/00000000000000cd; touch -t 200001010000 alive/*");
     assert!(!is_busy(&connect(&directory).await).await);

@@ -77,12 +77,13 @@ async fn both_work_after_a_failed_read_of_one_file() {
             Child(strace).run(test, &directory.lock_url());
             assert!(fs::read_to_string(trace).unwrap().contains("(INJECTED)"), "{file}");
             assert_takeover_and_reservation(&directory).await;
+            // The lease that the child got right after the failure has ended with the child too.
             builder(&directory.lock_url()).build().unwrap().lock("first").run(async {}).await.unwrap();
         }
     }
 }
 
-/// A store tests its new file in `alive/` with its second `flock`, and an error there says nothing about the file system.
+/// A store's second `flock` tests its new file in `alive/`. An error there must not turn the takeover off.
 #[tokio::test]
 async fn both_work_after_a_failed_test_of_the_file_locks() {
     if let Some(url) = Child::url() {
