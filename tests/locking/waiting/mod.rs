@@ -37,6 +37,7 @@ mod permits;
 mod queue_requests;
 mod queueing_store;
 mod redis_requests;
+mod repeated_requests;
 mod retries;
 mod round_trips;
 mod script;

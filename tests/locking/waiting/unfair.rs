@@ -10,8 +10,8 @@ use std::{
 };
 
 use distlock::{
-    Acquired, Enqueue, HolderId, Key, LockError, LockGuard, LockManager, LockRequest, OwnerToken, Store,
-    distributed_lock,
+    Acquired, Enqueue, HolderId, Key, LockError, LockGuard, LockManager, LockRequest, MemoryStore,
+    OwnerToken, QuorumStore, Store, distributed_lock,
 };
 use test_support::{RedisServer, eventually, in_time};
 use tokio::{runtime::Builder, sync::oneshot, task::JoinSet, time::sleep};
@@ -236,6 +236,33 @@ fn a_release_that_moves_to_another_runtime_during_the_yield_does_not_pass_the_le
     second.block_on(release).unwrap();
     assert_ne!(second.block_on(owner(&locks)), before);
     first.block_on(async { in_time(SOON, next).await.unwrap().release().await.unwrap() });
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_force_unlocked_holder_does_not_replace_a_lease_that_was_just_passed_on() {
+    let locks = LockManager::in_memory();
+    let stale = request(&locks).acquire().await.unwrap();
+    assert!(locks.break_lock(&locks.inspect("k").await.unwrap().unwrap()).await.unwrap());
+    let held = request(&locks).acquire().await.unwrap();
+    let mut next = pin!(request(&locks).fair(false).wait_forever().acquire());
+    step(&mut next).await;
+    drop(held);
+    drop(stale);
+    in_time(SOON, next).await.unwrap().release().await.unwrap();
+    assert_eq!(owner(&locks).await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn redlock_passes_a_lease_on_although_it_has_no_queue() {
+    let nodes = (0..3).map(|node| (format!("node {node}"), Box::new(MemoryStore::new()) as Box<dyn Store>));
+    let locks = LockManager::builder().store(QuorumStore::new(nodes).unwrap()).build().unwrap();
+    let held = request(&locks).acquire().await.unwrap();
+    let before = owner(&locks).await.unwrap();
+    let next = wait_for(request(&locks).fair(false));
+    sleep(SECOND).await;
+    held.release().await.unwrap();
+    let _next = gets(next).await;
+    assert_eq!(owner(&locks).await, Some(before));
 }
 
 /// Runs 100 unfair calls on a free key, and returns how many scripts that took.
