@@ -1,4 +1,4 @@
-//! When `lock lost` is logged, if no caller is there to return the loss to.
+//! When `lock lost` is logged for a loss that no call returns as an error.
 
 use std::time::Duration;
 

@@ -78,7 +78,7 @@ async fn a_renewal_does_not_revive_a_lease_that_has_expired_while_the_process_wa
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_successful_renewal_clears_the_error_of_the_one_before() {
+async fn a_successful_renewal_clears_the_previous_renewal_error() {
     let store = StagedStore::new();
     store.plan(Request::Renew, [Fate::Fails(StoreErrorKind::Unavailable)]);
     let held = store.manager().lock("k").acquire().await.unwrap();

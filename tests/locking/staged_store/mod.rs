@@ -1,4 +1,4 @@
-//! The in-memory store with its wait queue, behind a network in which a test plans the fate of single requests.
+//! The in-memory store with its wait queue, behind a simulated network that delays or fails individual requests.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -79,7 +79,7 @@ impl StagedStore {
         LockManager::builder().store(self.clone()).build().unwrap()
     }
 
-    /// Returns a manager that reaches the same leases directly.
+    /// Returns a manager for the same leases that bypasses the simulated network.
     pub(crate) fn rival(&self) -> LockManager {
         LockManager::builder().store(self.store.clone()).build().unwrap()
     }
@@ -89,7 +89,7 @@ impl StagedStore {
         self.network.lock().unwrap().plans.entry(request).or_default().extend(fates);
     }
 
-    /// Lets the requests that have timed out or hang reach the store.
+    /// Delivers the timed-out and hanging requests to the store.
     pub(crate) fn deliver(&self) {
         let delayed = mem::take(&mut self.network.lock().unwrap().delayed);
         assert!(!delayed.is_empty(), "no request is in the network");

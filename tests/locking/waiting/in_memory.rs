@@ -104,7 +104,7 @@ fn waiters_of_several_runtimes_are_served_in_the_order_of_arrival() {
 
 #[tokio::test(start_paused = true)]
 async fn a_call_without_wait_does_not_overtake_a_waiter() {
-    // The second time is just after the waiter's first request has become too old to keep it in the queue.
+    // After 3.6 s, only the waiter's repeated requests keep its queue entry from expiring.
     for delay in [MOMENT, Duration::from_millis(3700)] {
         let [one, other] = managers();
         let held = one.lock("k").acquire().await.unwrap();

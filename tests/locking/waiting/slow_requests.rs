@@ -75,7 +75,7 @@ async fn a_waiter_that_is_cancelled_while_it_confirms_a_hand_over_does_not_delay
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiter_with_once_returns_at_the_record_and_not_at_the_release() {
+async fn a_waiter_with_once_returns_as_soon_as_the_record_is_stored_although_the_release_is_slow() {
     let store = StagedStore::new();
     store.plan(Request::Release, [Fate::Slow(SECOND)]);
     let held = store.manager().lock("k").once(SECOND * 60).acquire().await.unwrap();
