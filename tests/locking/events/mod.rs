@@ -14,6 +14,7 @@ mod losses;
 mod memory;
 mod opened_stores;
 mod outages;
+mod outcomes;
 mod postgres;
 pub(crate) mod recorder;
 mod secrets;
