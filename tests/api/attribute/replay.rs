@@ -454,7 +454,7 @@ async fn recompute_takes_turns_within_the_wait_if_no_result_can_be_stored() {
     assert!(started.elapsed() >= SECOND * 3, "the runs do not overlap");
 }
 
-/// Keeps its completion records when it is told to delete them.
+/// A store whose `forget` does not delete the completion record.
 struct NeverForgets(MemoryStore);
 
 impl Store for NeverForgets {

@@ -112,7 +112,7 @@ fn a_server_whose_clock_has_stepped_shows_as_drift() {
 }
 
 #[test]
-fn a_body_that_awaits_is_no_pause() {
+fn an_await_in_the_locked_function_does_not_count_as_a_pause() {
     run_paused(async {
         let guard = LockManager::in_memory().lock("k").acquire().await.unwrap();
         guard.run(sleep(SECOND * 5)).await.unwrap();

@@ -157,7 +157,8 @@ impl Wake for OnWake {
     }
 }
 
-/// A drain notifies one runtime after another. A waiter of the first runtime holds it up, while the standby runs.
+/// A drain notifies one runtime after another. The waker of a call on the first runtime blocks the drain, and
+/// runs the standby meanwhile.
 #[test]
 fn a_standby_returns_ok_if_a_drain_rejects_its_request_before_it_has_notified_the_standby() {
     let runtime = || Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();

@@ -37,7 +37,7 @@ enum Fault {
     Busy,
 }
 
-/// An in-memory store whose next requests meet the faults of a script, in order.
+/// An in-memory store that applies a script's faults to its next requests, in order.
 #[derive(Default)]
 struct Scripted {
     store: MemoryStore,

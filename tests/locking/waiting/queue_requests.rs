@@ -1,4 +1,4 @@
-//! Which calls join the store's wait queue, and what their requests tell the store.
+//! Which calls join the store's wait queue, and which flags their requests have.
 
 use distlock::{Capabilities, RedisStore};
 use test_support::RedisServer;

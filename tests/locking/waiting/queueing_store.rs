@@ -17,9 +17,7 @@ use tokio::time::sleep;
 #[derive(Clone)]
 pub(super) struct QueueingStore {
     pub(super) capabilities: Capabilities,
-    /// How long a release takes to reach the store.
-    pub(super) release_delay: Duration,
-    /// How long the reply takes to a request that may join the queue, and to a renewal.
+    /// The delay of the replies to renewals, and to requests that may join the queue.
     pub(super) reply_delay: Duration,
     pub(super) confirms_before_use: bool,
     memory: MemoryStore,
@@ -34,7 +32,6 @@ impl QueueingStore {
         let memory = MemoryStore::new();
         Self {
             capabilities: memory.capabilities(),
-            release_delay: Duration::ZERO,
             reply_delay: Duration::ZERO,
             confirms_before_use: false,
             memory,
@@ -62,11 +59,6 @@ impl QueueingStore {
     /// Returns the `contended` flag of each request that may join the queue.
     pub(super) fn contended_flags(&self) -> Vec<bool> {
         self.requests.lock().unwrap().iter().map(|enqueue| enqueue.contended).collect()
-    }
-
-    /// Returns how many releases were sent, which includes those that only remove an entry from the queue.
-    pub(super) fn releases(&self) -> usize {
-        self.releases.lock().unwrap().len()
     }
 
     /// Returns whether a release has requested the key for an owner that was already released.
@@ -127,11 +119,7 @@ impl Store for QueueingStore {
 
     fn release(&self, key: &Key, owner: &OwnerToken) -> StoreFuture<bool> {
         self.releases.lock().unwrap().push(*owner);
-        let (release, delay) = (self.memory.release(key, owner), self.release_delay);
-        Box::pin(async move {
-            sleep(delay).await;
-            release.await
-        })
+        self.memory.release(key, owner)
     }
 
     fn release_and_hand_over(&self, key: &Key, owner: &OwnerToken, next: NextWaiter) -> StoreFuture<bool> {

@@ -11,7 +11,10 @@ use tokio::{
 };
 
 use super::{SECOND, gets, queueing_store::QueueingStore, wait_for};
-use crate::altered_store::{AlteredStore, Operation};
+use crate::{
+    altered_store::{AlteredStore, Operation},
+    staged_store::{Fate, Request, StagedStore},
+};
 
 const ROUND_TRIP: Duration = Duration::from_millis(100);
 
@@ -25,7 +28,7 @@ fn distant_manager() -> LockManager {
 }
 
 /// Cancels `first` after the store has granted its request, and returns the guard of the waiter behind it.
-async fn succeed(first: LockRequest, second: LockRequest) -> LockGuard {
+async fn guard_of_successor(first: LockRequest, second: LockRequest) -> LockGuard {
     let first = timeout(ROUND_TRIP / 2, first.wait_forever().acquire());
     let second = async {
         sleep(ROUND_TRIP / 10).await;
@@ -47,7 +50,7 @@ async fn arrive(request: LockRequest) -> JoinHandle<LockGuard> {
 async fn a_waiter_does_not_inherit_a_grant_with_a_shorter_ttl() {
     let locks = distant_manager();
     let short = locks.lock("k").ttl(5 * SECOND);
-    let guard = succeed(short, locks.lock("k").ttl(60 * SECOND).wait_forever()).await;
+    let guard = guard_of_successor(short, locks.lock("k").ttl(60 * SECOND).wait_forever()).await;
     sleep(10 * SECOND).await;
     assert!(guard.is_held());
     assert!(locks.lock("k").acquire_or_none().await.unwrap().is_none(), "the key has two holders");
@@ -56,19 +59,19 @@ async fn a_waiter_does_not_inherit_a_grant_with_a_shorter_ttl() {
 #[tokio::test(start_paused = true)]
 async fn a_fenced_waiter_does_not_inherit_a_grant_without_a_token() {
     let locks = distant_manager();
-    let guard = succeed(locks.lock("k"), locks.lock("k").fenced().wait_forever()).await;
+    let guard = guard_of_successor(locks.lock("k"), locks.lock("k").fenced().wait_forever()).await;
     assert!(guard.fencing_token().is_some());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_waiter_gets_a_free_key_although_its_wait_ends_before_the_inherited_reply() {
     let locks = distant_manager();
-    assert!(succeed(locks.lock("k"), locks.lock("k").wait(ROUND_TRIP * 3 / 5)).await.is_held());
+    assert!(guard_of_successor(locks.lock("k"), locks.lock("k").wait(ROUND_TRIP * 3 / 5)).await.is_held());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_reader_keeps_an_inherited_position_ahead_of_a_writer() {
-    let store = QueueingStore::new();
+    let store = StagedStore::new();
     let locks = store.manager();
     let reading = store.rival().lock("k").shared().acquire().await.unwrap();
     let first_writer = arrive(store.rival().lock("k")).await;
@@ -85,7 +88,7 @@ async fn a_reader_keeps_an_inherited_position_ahead_of_a_writer() {
 }
 
 /// Queues a reader between two writers of one manager, and cancels the first writer. Returns the other two waiters.
-async fn reader_and_inheriting_writer(store: &QueueingStore) -> [JoinHandle<LockGuard>; 2] {
+async fn reader_and_inheriting_writer(store: &StagedStore) -> [JoinHandle<LockGuard>; 2] {
     let locks = store.manager();
     let first_writer = arrive(locks.lock("k")).await;
     let waiters = [arrive(store.rival().lock("k").shared()).await, arrive(locks.lock("k")).await];
@@ -95,12 +98,12 @@ async fn reader_and_inheriting_writer(store: &QueueingStore) -> [JoinHandle<Lock
 
 #[tokio::test(start_paused = true)]
 async fn a_writer_gives_up_an_inherited_position_ahead_of_a_reader_in_time() {
-    let store = QueueingStore::new();
+    let store = StagedStore::new();
     let _reading = store.rival().lock("k").shared().acquire().await.unwrap();
     let [reader, _writer] = reader_and_inheriting_writer(&store).await;
     let _also_reading = in_time(Duration::from_millis(2400), reader).await.unwrap();
     // The in-memory store skips an abandoned entry at once, but a server only does so after 3.6 s.
-    assert_eq!(store.releases(), 1, "the inherited entry was not removed");
+    assert_eq!(store.senders(Request::Release, "k").len(), 1, "the inherited entry was not removed");
 }
 
 #[tokio::test(start_paused = true)]
@@ -119,8 +122,8 @@ async fn the_key_is_not_requested_for_a_waiter_that_was_cancelled_while_it_confi
 
 #[tokio::test(start_paused = true)]
 async fn the_late_release_of_an_inherited_position_does_not_end_the_writers_lease() {
-    let mut store = QueueingStore::new();
-    store.release_delay = 8 * SECOND;
+    let (store, release_delay) = (StagedStore::new(), 8 * SECOND);
+    store.plan(Request::Release, [Fate::Slow(release_delay)]);
     let reading = store.rival().lock("k").shared().acquire().await.unwrap();
     let [reader, writer] = reader_and_inheriting_writer(&store).await;
     sleep(2 * SECOND).await;
@@ -130,7 +133,7 @@ async fn the_late_release_of_an_inherited_position_does_not_end_the_writers_leas
     drop(reader);
 
     let writing = gets(writer).await;
-    sleep(store.release_delay).await;
+    sleep(release_delay).await;
     assert!(store.rival().lock("k").acquire_or_none().await.unwrap().is_none(), "the key has two holders");
     assert!(writing.is_held());
 }

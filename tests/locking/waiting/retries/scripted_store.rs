@@ -25,7 +25,7 @@ pub(super) enum Outcome {
     Unavailable,
     /// The request is not executed, and times out after a minute.
     Hang,
-    /// The request is not executed, and fails for good after a round trip.
+    /// The request is not executed, and fails with a permanent error after a round trip.
     Refused,
     /// The connection breaks after a round trip, and the request is executed a second after it was sent.
     Delayed,
