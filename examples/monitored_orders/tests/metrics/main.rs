@@ -4,4 +4,5 @@ mod gauges;
 mod leaders;
 mod replay;
 mod scrape;
+mod store_errors;
 mod text;
