@@ -93,7 +93,7 @@ async fn a_reader_leaves_the_queue_when_it_gives_up_or_joins_the_others() {
 }
 
 #[tokio::test]
-async fn no_reader_joins_that_the_acl_would_not_let_release() {
+async fn a_reader_is_rejected_if_the_acl_would_deny_its_release() {
     let (server, store) = start();
     let _reading = Client::reader(&store).holding(LONG).await;
     server.command::<()>(&["ACL", "SETUSER", "default", "-zrem"]).await;

@@ -7,7 +7,7 @@ use std::{
 };
 
 use distlock::{Acquired, ClusterStore, LockError, OwnerToken, Store, StoreError, StoreErrorKind};
-use test_support::{RewritingProxy, Words, free_port, in_time};
+use test_support::{RewritingProxy, Words, eventually, free_port, in_time};
 use tokio::time::sleep;
 
 use super::{PRIMARY, SOON, key, shared};
@@ -27,6 +27,8 @@ struct Replies {
 struct Node {
     proxy: RewritingProxy,
     replies: Arc<Mutex<Replies>>,
+    /// The port of the primary behind the proxy.
+    direct_port: u16,
     /// A key of the primary behind the proxy.
     name: String,
     slot: u16,
@@ -53,12 +55,8 @@ impl Node {
             }
             words
         };
-        Self {
-            proxy: RewritingProxy::to(cluster.servers()[PRIMARY].port(), rewrite).await,
-            replies,
-            name,
-            slot,
-        }
+        let direct_port = cluster.servers()[PRIMARY].port();
+        Self { proxy: RewritingProxy::to(direct_port, rewrite).await, replies, direct_port, name, slot }
     }
 
     /// Sets the slot map. Each range has its first and last slot, and its primary.
@@ -141,4 +139,24 @@ async fn the_first_request_after_a_failover_reaches_the_new_primary() {
     // The map is not fetched again while it is fresh.
     sleep(Duration::from_millis(100)).await;
     node.lock(&store).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_key_that_has_moved_is_found_although_the_map_stays_stale() {
+    let node = Node::start("stale-map-").await;
+    node.report(&[(0, LAST_SLOT, "127.0.0.1", node.proxy.port())]);
+    node.redirect("MOVED", &format!("127.0.0.1:{}", node.direct_port));
+    node.lock(&node.open()).await.unwrap();
+}
+
+/// A primary that is cut off from the other nodes replies `CLUSTERDOWN`, and never `MOVED`.
+#[tokio::test]
+async fn a_failover_is_followed_although_the_old_primary_keeps_responding() {
+    let node = Node::start("cut-off-").await;
+    node.report(&[(0, LAST_SLOT, "127.0.0.1", node.proxy.port())]);
+    let store = node.open();
+    node.lock(&store).await.unwrap();
+    node.replies.lock().unwrap().redirect = Some("CLUSTERDOWN The cluster is down".to_owned());
+    node.report(&[(0, LAST_SLOT, "127.0.0.1", node.direct_port)]);
+    eventually(SOON, async || node.lock(&store).await.is_ok()).await;
 }

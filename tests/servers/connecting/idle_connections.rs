@@ -35,6 +35,24 @@ async fn renew_late(
 }
 
 #[tokio::test]
+async fn a_request_after_an_idle_period_opens_no_second_connection() {
+    let server = RedisServer::start();
+    let proxy = Proxy::to(server.port()).await;
+    let store =
+        RedisStore::open(&format!("{}?connect_timeout=20s&response_timeout=2m", proxy.url())).unwrap();
+    let key = Key::new("lock", "k").unwrap();
+    store.inspect(&key).await.unwrap();
+    let accepted = proxy.accepted();
+    skip(SOON).await;
+    proxy.let_replies_flow(false);
+    let request = tokio::spawn(store.inspect(&key));
+    sleep(Duration::from_millis(50)).await;
+    proxy.let_replies_flow(true);
+    request.await.unwrap().unwrap();
+    assert_eq!(proxy.accepted(), accepted);
+}
+
+#[tokio::test]
 async fn a_slow_renewal_succeeds_although_no_new_connection_can_be_opened() {
     let server = RedisServer::start();
     let proxy = Proxy::to(server.port()).await;

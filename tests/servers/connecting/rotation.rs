@@ -8,7 +8,7 @@ use std::sync::{
 use distlock::{LockManager, StoreErrorKind};
 use futures_util::stream::{BoxStream, repeat_with};
 use redis::{BasicAuth, ErrorKind, RedisResult, StreamingCredentialsProvider};
-use test_support::{RedisServer, eventually};
+use test_support::{RedisServer, RewritingProxy, Words, eventually};
 use tokio::sync::watch;
 
 use super::{
@@ -169,6 +169,23 @@ async fn a_new_connection_falls_back_to_the_latest_login_that_the_server_has_acc
     users.send_replace("never-added");
     server.close_connections().await;
     works(&locks).await;
+}
+
+/// A proxy that lacks RESP3 can reject a login with another code than `WRONGPASS`.
+#[tokio::test]
+async fn a_new_connection_uses_the_old_login_if_a_proxy_rejects_the_new_one() {
+    let (server, users) = (RedisServer::start(), watch::Sender::new("first"));
+    add_user(&server, "first").await;
+    let rewrite = |words: Words| match &words[0][..] {
+        b"HELLO" => RewritingProxy::error("ERR unknown command 'HELLO'"),
+        b"AUTH" if words[1] != b"first" => RewritingProxy::error("ERR invalid password"),
+        _ => words,
+    };
+    let proxy = RewritingProxy::to(server.port(), rewrite).await;
+    let locks = connect(&proxy.url(), &users).await;
+    users.send_replace("never-added");
+    server.close_connections().await;
+    locks.lock("k").wait(SOON).run(async {}).await.unwrap();
 }
 
 /// Yields one login, and then an error whenever it is polled.

@@ -120,14 +120,15 @@ async fn a_lone_stale_sentinel_does_not_move_the_manager() {
 }
 
 #[tokio::test]
-async fn the_votes_end_with_the_rejections() {
+async fn the_manager_stops_querying_the_sentinels_after_the_last_rejection() {
     let mut service = Service::start().await;
     // A vote ends at the first majority, which must include the sentinel whose queries are counted.
     service.sentinels[2].stop();
-    let before = service.queries.load(Relaxed);
+    let (before, start) = (service.queries.load(Relaxed), Instant::now());
     service.require_replicas("1").await;
     service.locks.lock("k").acquire().await.unwrap_err();
     service.require_replicas("0").await;
+    let rejected_for = start.elapsed();
     for _ in 0..10 {
         time::pause();
         time::advance(Duration::from_secs(1)).await;
@@ -135,7 +136,7 @@ async fn the_votes_end_with_the_rejections() {
         // This leaves time for a vote that is due.
         time::sleep(Duration::from_millis(20)).await;
     }
-    // One can be left over from `connect`, and the call's cleanup can be rejected too.
+    // One can be left over from `connect`, and the call's cleanup can be rejected too, which causes one per second.
     let votes = service.queries.load(Relaxed) - before;
-    assert!(votes <= 3, "{votes} votes");
+    assert!(votes <= 3 + rejected_for.as_secs(), "{votes} votes");
 }
