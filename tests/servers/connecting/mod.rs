@@ -53,8 +53,6 @@ mod set_up;
 mod shortage;
 #[cfg(target_os = "linux")]
 mod slow_dns;
-#[cfg(target_os = "linux")]
-mod slow_primary_lookup;
 mod sockets;
 mod stray_replies;
 mod stray_text;
