@@ -15,6 +15,7 @@ mod memory;
 mod opened_stores;
 mod outages;
 mod outcomes;
+mod polling;
 mod postgres;
 pub(crate) mod recorder;
 mod secrets;

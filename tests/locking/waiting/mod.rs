@@ -36,6 +36,7 @@ mod permit_set;
 mod permits;
 mod queue_requests;
 mod queueing_store;
+mod recent_contention;
 mod redis_requests;
 mod repeated_requests;
 mod retries;

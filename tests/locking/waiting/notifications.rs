@@ -20,7 +20,7 @@ use tokio::{
     time::{self, Instant},
 };
 
-use super::{SECOND, TIMEOUT, queue_length};
+use super::{SECOND, TIMEOUT, queue_has, queue_length};
 use crate::long_timeouts;
 
 const TTL: Duration = Duration::from_secs(600);
@@ -79,7 +79,7 @@ fn as_next(owner: OwnerToken) -> NextWaiter {
     NextWaiter::new(owner, TTL, Instant::now())
 }
 
-/// Denies access to the key's wait queue, and lets the store find that out.
+/// Denies access to the key's wait queue, and makes the store detect the denial.
 async fn deny_queue(server: &RedisServer, store: &RedisStore) {
     server.command::<()>(&["ACL", "SETUSER", "default", "resetkeys", "~lock:k"]).await;
     wait(store, &key(), &OwnerToken::random()).await;
@@ -99,6 +99,12 @@ fn blocking_command<T: redis::FromRedisValue>(server: &RedisServer, words: &[&st
     redis::Cmd::new().arg(words).query(&mut redis::Client::open(server.url()).unwrap()).unwrap()
 }
 
+/// Runs a future on a new runtime, without letting the current runtime's tasks run.
+fn on_another_runtime(future: impl Future<Output = ()> + Send) {
+    let run = || Builder::new_current_thread().enable_all().build().unwrap().block_on(future);
+    thread::scope(|scope| scope.spawn(run).join().unwrap());
+}
+
 /// Lets the store's background tasks run before a release is sent, as they can with several threads.
 async fn release_after_other_tasks(store: &RedisStore, owner: &OwnerToken) -> bool {
     time::pause();
@@ -110,10 +116,10 @@ async fn release_after_other_tasks(store: &RedisStore, owner: &OwnerToken) -> bo
     release.await.unwrap()
 }
 
-/// A proxy that can keep a script from the server, and report it as failed with an unknown outcome.
+/// A proxy that can hold back a script, and reply with an error that leaves the outcome unknown.
 struct Outage {
     proxy: RewritingProxy,
-    /// Empty while the proxy waits for that script.
+    /// The held-back script, which is empty until the proxy has received it.
     script: Arc<Mutex<Option<Words>>>,
 }
 
@@ -153,6 +159,17 @@ async fn a_waiter_is_only_registered_if_a_release_could_hand_it_the_key() {
     assert!(!store.register_waiter(&key().with_shared(true), &owner));
     deny_queue(&server, &store).await;
     assert!(!store.register_waiter(&key(), &owner));
+}
+
+#[tokio::test]
+async fn a_denied_queue_command_wakes_the_other_waiters_and_stops_registrations() {
+    let server = RedisServer::start();
+    let store = subscribed(&server.url()).await;
+    let (_, next) = holder_and_next(&store).await;
+    server.command::<()>(&["ACL", "SETUSER", "default", "-zadd"]).await;
+    wait(&store, &key(), &OwnerToken::random()).await;
+    assert!(!store.register_waiter(&key(), &OwnerToken::random()));
+    hint(&store, &next).await;
 }
 
 #[tokio::test]
@@ -378,15 +395,36 @@ async fn a_late_message_on_the_connection_of_an_earlier_runtime_does_not_overtak
     wait(&store, &key(), &waiter).await;
     let (channel, message) = hand_over_message(&server).await;
     server.command::<()>(&["DEL", "lock:k"]).await;
-    let on_another_runtime = || {
-        Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
-            subscribe(&store).await;
-            assert_eq!(request(&store, &key(), &waiter).await, Acquired::granted(None));
-        });
-    };
-    thread::scope(|scope| scope.spawn(on_another_runtime).join().unwrap());
+    on_another_runtime(async {
+        subscribe(&store).await;
+        assert_eq!(request(&store, &key(), &waiter).await, Acquired::granted(None));
+    });
     blocking_command::<()>(&server, &["PUBLISH", &channel, &message]);
     assert!(release_after_other_tasks(&store, &waiter).await);
+}
+
+/// The waiter never reads its first reply. It moves to another runtime, and its lease ends before the message is read.
+#[tokio::test]
+async fn a_late_message_on_the_connection_of_an_earlier_runtime_grants_no_lease() {
+    let server = RedisServer::start();
+    let (store, waiter) = (subscribed(&server.url()).await, OwnerToken::random());
+    take(&store, &key()).await;
+    let mut cancelled = store.acquire_or_enqueue(&key(), &waiter, TTL, false, contended());
+    assert!((&mut cancelled).now_or_never().is_none());
+    queue_has(&server, 1).await;
+    drop(cancelled);
+    let (channel, message) = hand_over_message(&server).await;
+    server.command::<()>(&["FLUSHALL"]).await;
+    blocking_command::<()>(&server, &["PUBLISH", &channel, &message]);
+    on_another_runtime(async {
+        subscribe(&store).await;
+        take(&store, &key()).await;
+        wait(&store, &key(), &waiter).await;
+    });
+    // This reply follows the message.
+    store.inspect(&key()).await.unwrap();
+    let hint = hint(&store, &waiter).await;
+    assert!(matches!(hint, Hint::MayBeFree), "{hint:?}");
 }
 
 /// The manager reuses the owner of a queued waiter. A delayed release of the failed grant could end that owner's next lease.

@@ -11,7 +11,7 @@ use std::{
 use distlock::{Key, LockError, LostReason, Release, Store};
 use test_support::{RedisServer, RewritingProxy, Words, eventually, in_time};
 
-use super::{SOON, lazy, own_releases, wait_in_queue};
+use super::{SOON, lazy, own_releases, wait_in_queue, works};
 use crate::long_timeouts;
 
 const FORBIDDEN: &str = "NOPERM this user has no permissions to run the eval command or its subcommand";
@@ -248,12 +248,13 @@ async fn releases_use_delifeq_on_valkey_9_and_still_hand_over_once_it_is_denied(
     let (denies, count) = (Arc::clone(&is_denied), Arc::clone(&deletes));
     let rewrite = move |words: Words| match *texts(&words) {
         ["INFO", ..] => ["EVAL", VALKEY_INFO, "0"].map(Vec::from).into(),
-        ["DELIFEQ", ..] if denies.load(Ordering::Relaxed) => {
-            RewritingProxy::error("NOPERM this user has no permissions to run the delifeq command")
-        }
         ["DELIFEQ", ..] => {
             count.fetch_add(1, Ordering::Relaxed);
-            script(DELETE, &words[1..])
+            if denies.load(Ordering::Relaxed) {
+                RewritingProxy::error("NOPERM this user has no permissions to run the delifeq command")
+            } else {
+                script(DELETE, &words[1..])
+            }
         }
         _ => words,
     };
@@ -267,9 +268,12 @@ async fn releases_use_delifeq_on_valkey_9_and_still_hand_over_once_it_is_denied(
     .await;
 
     is_denied.store(true, Ordering::Relaxed);
+    deletes.store(0, Ordering::Relaxed);
     let held = locks.lock("k").acquire().await.unwrap();
     let waiter = wait_in_queue(&server, &lazy(&server.url())).await;
     held.release().await.unwrap();
     assert!(server.has("lock:k").await, "the key was not handed over");
     in_time(SOON, waiter).await.unwrap().release().await.unwrap();
+    works(&locks).await;
+    assert!(deletes.load(Ordering::Relaxed) <= 1, "the denied command costs every release a round trip");
 }

@@ -49,6 +49,7 @@ mod restarts;
 mod rotation;
 mod sentinels;
 mod set_up;
+mod shared_stores;
 #[cfg(target_os = "linux")]
 mod shortage;
 #[cfg(target_os = "linux")]

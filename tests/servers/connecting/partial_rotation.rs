@@ -12,7 +12,7 @@ use super::{
 };
 use crate::long_timeouts;
 
-/// Splits each of the provider's words into a user name and a password, as in `user:password`.
+/// Splits each `user:password` string of the provider into a user name and a password.
 struct Split(Rotating);
 
 impl StreamingCredentialsProvider for Split {

@@ -4,16 +4,13 @@ use std::time::{Duration, Instant};
 
 use test_support::RedisServer;
 
+use super::asking::sentinels_naming;
 use crate::long_timeouts;
 
 #[tokio::test]
 async fn a_call_keeps_waiting_for_longer_than_its_ttl_while_the_primary_is_down() {
-    let sentinel = RedisServer::start_sentinel();
     let mut primary = RedisServer::start();
-    sentinel
-        .command::<()>(&["SENTINEL", "MONITOR", "orders", "127.0.0.1", &primary.port().to_string(), "1"])
-        .await;
-    let url = format!("redis-sentinel://127.0.0.1:{}/orders", sentinel.port());
+    let (_sentinels, url) = sentinels_naming(&[&primary], &[]).await;
     let locks = long_timeouts::connect(url).await.unwrap();
     primary.stop();
     let (wait, start) = (Duration::from_secs(2), Instant::now());
