@@ -101,6 +101,17 @@ async fn a_release_does_not_report_an_unconfirmed_record_as_stored() {
 }
 
 #[tokio::test]
+async fn a_release_does_not_wait_for_the_standby() {
+    let db = Database::start().await;
+    let store = db.store().await;
+    let (released, kept) = (hold(&store, "released").await, hold(&store, "kept").await);
+    db.lose_the_standby().await;
+    assert!(in_time(SOON, store.release(&key("released"), &released)).await.unwrap());
+    // Unlike a single release, this is sent as a batch.
+    assert!(in_time(SOON, store.keep_taken(&key("kept"), &kept, LONG)).await.unwrap());
+}
+
+#[tokio::test]
 async fn a_statement_timeout_does_not_turn_synchronous_replication_off() {
     let db = Database::start().await;
     let url = format!(

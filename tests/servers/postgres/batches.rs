@@ -2,15 +2,17 @@
 
 use std::time::Duration;
 
-use distlock::{Acquired, LockError, OwnerToken, Store, StoreFuture};
+use distlock::{Acquired, LockError, OwnerToken, PostgresStore, Store, StoreFuture};
 use futures_util::{
     FutureExt,
     future::{join_all, try_join_all},
 };
+use test_support::{eventually, in_time};
+use tokio::task::unconstrained;
 
 use super::{
-    LONG,
-    database::{Breakpoint, Database, hold, key},
+    LONG, SOON,
+    database::{Breakpoint, Database, READ_COMMITTED, hold, key},
 };
 
 /// Queues an operation while the store is paused at a breakpoint.
@@ -48,6 +50,47 @@ async fn a_renewal_overtakes_queued_acquires() {
     assert!(renewal.await.unwrap());
     try_join_all(queued).await.unwrap();
     assert_eq!(db.writes().await[..3], ["INSERT", "UPDATE", "INSERT"]);
+}
+
+#[tokio::test]
+async fn steady_renewals_do_not_starve_an_acquire() {
+    let db = Database::start().await;
+    let store = db.store().await;
+    let owner = hold(&store, "held").await;
+    on_each_lease(&db, "INSERT OR UPDATE", "INSERT INTO public.writes (value) VALUES (TG_OP)").await;
+    let breakpoint = Breakpoint::at(&db, "BEFORE UPDATE").await;
+    let renew = || queue(store.renew(&key("held"), &owner, LONG));
+
+    breakpoint.enable().await;
+    let in_flight = renew();
+    breakpoint.reached().await;
+    let (acquire, next) = (queue(store.acquire(&key("new"), &owner, LONG, false)), renew());
+    breakpoint.resume().await;
+
+    tokio::try_join!(in_flight, acquire, next).unwrap();
+    assert_eq!(db.writes().await, ["UPDATE", "INSERT", "UPDATE"]);
+}
+
+#[tokio::test]
+async fn the_newest_acquires_go_first_after_a_cancellation_although_a_renewal_is_due() {
+    let db = Database::start().await;
+    let held = db.acquire("held").await;
+    on_each_lease(&db, "INSERT", "INSERT INTO public.writes (value) VALUES (encode(NEW.key, 'escape'))")
+        .await;
+    let breakpoint = Breakpoint::at(&db, "BEFORE INSERT").await;
+    breakpoint.enable().await;
+    let _in_flight = tokio::spawn(db.locks.lock("pause").acquire());
+    breakpoint.reached().await;
+
+    let acquires = try_join_all((0..200).map(|n| db.locks.lock(format!("key:{n}")).acquire()));
+    let mut backlog = Box::pin(unconstrained(async { tokio::try_join!(acquires, held.renew()) }));
+    assert!((&mut backlog).now_or_never().is_none());
+    assert!(db.locks.lock("cancelled").acquire().now_or_never().is_none());
+    breakpoint.resume().await;
+
+    let _guards = backlog.await.unwrap();
+    let grants = db.writes().await;
+    assert!(grants[..100].contains(&"shop:key:199".to_owned()), "{grants:?}");
 }
 
 #[tokio::test]
@@ -90,6 +133,32 @@ async fn a_manager_rejects_the_leases_that_it_could_not_renew() {
 }
 
 #[tokio::test]
+async fn released_and_expired_leases_do_not_count_against_the_limit() {
+    let db = Database::start().await;
+    let (store, owner) = (db.store().await, OwnerToken::random());
+    // A manager with one batch of leases has no limit.
+    join_all((0..65).map(async |n| hold(&store, &format!("held:{n}")).await)).await;
+    // No server could renew more than a few of these.
+    let acquire =
+        |n: u32| store.acquire(&key(&format!("brief:{n}")), &owner, Duration::from_millis(1), false);
+    let is_accepted = async |n| {
+        let acquired = acquire(n).await;
+        store.release(&key(&format!("brief:{n}")), &owner).await.unwrap();
+        acquired.is_ok()
+    };
+    for n in 0..50 {
+        assert!(is_accepted(n).await, "rejected after {n} releases");
+    }
+
+    join_all((100..200).map(acquire)).await;
+    // The manager also accepts two calls whenever it needs a new estimate of the server's speed.
+    eventually(SOON, || async {
+        is_accepted(0).await && is_accepted(1).await && is_accepted(2).await && is_accepted(3).await
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn a_backlog_of_renewals_goes_before_all_acquires() {
     let db = Database::start().await;
     let store = db.store().await;
@@ -125,6 +194,10 @@ async fn a_batch_keeps_the_order_of_each_key() {
             .map(|(name, owner, fenced)| queue(store.acquire(&key(name), &owner, LONG, fenced)));
     let recorded = queue(store.mark_done(&key("held"), &holder, LONG, LONG, ""));
     let released = queue(store.release(&key("held"), &holder));
+    // A listing cannot be part of the batch, and must not fail it.
+    let mut pages = store.list_held("shop", "held");
+    let mut listed = Box::pin(pages.next_page());
+    assert!((&mut listed).now_or_never().is_none());
     breakpoint.resume().await;
 
     let acquired = try_join_all(acquires).await.unwrap();
@@ -132,6 +205,55 @@ async fn a_batch_keeps_the_order_of_each_key() {
         acquired.iter().map(|acquired| matches!(acquired, Acquired::Granted { .. })).collect();
     assert_eq!(granted, [true, false, true, false]);
     assert_eq!(tokio::try_join!(recorded, released).unwrap(), (true, true));
+    assert!(listed.await.unwrap().unwrap().is_empty());
+}
+
+/// If the release went first, it would find nothing, and the key would stay locked.
+#[tokio::test]
+async fn a_release_does_not_overtake_a_blocked_acquire_in_its_batch() {
+    let db = Database::start().await;
+    let (store, owner) = (db.store().await, OwnerToken::random());
+    let breakpoint = Breakpoint::at(&db, "BEFORE INSERT").await;
+    let operator = db.begin(READ_COMMITTED).await;
+    operator.0.batch_execute("LOCK distlock.fences IN SHARE MODE").await.unwrap();
+    breakpoint.enable().await;
+    drop(queue(store.acquire(&key("pause"), &owner, LONG, false)));
+    breakpoint.reached().await;
+
+    let acquired = queue(store.acquire(&key("fenced"), &owner, LONG, true));
+    let released = queue(store.release(&key("fenced"), &owner));
+    let last = queue(store.inspect(&key("other")));
+    breakpoint.resume().await;
+    in_time(SOON, last).await.unwrap();
+    operator.rollback().await;
+
+    acquired.await.unwrap();
+    assert!(released.await.unwrap());
+}
+
+#[tokio::test]
+async fn batches_with_the_same_keys_in_another_order_do_not_deadlock() {
+    const GATE: &str = "1684824939, distlock.slot_4(sha256('shop:gate'))";
+    let db = Database::start().await;
+    let (one, other) = (db.store().await, db.store().await);
+    // The lock timeout would end a deadlock before the server reports it.
+    db.execute("ALTER FUNCTION distlock.apply_4 SET lock_timeout = 0").await;
+    db.execute(&format!("SELECT pg_advisory_lock({GATE})")).await;
+    let read = |store: &PostgresStore, name: &str| {
+        queue(store.acquire(&key(name).with_shared(true), &OwnerToken::random(), LONG, false))
+    };
+    let breakpoint = Breakpoint::at(&db, "BEFORE INSERT").await;
+    breakpoint.enable().await;
+    drop((read(&one, "pause one"), read(&other, "pause the other")));
+    db.wait_for_count("pg_locks WHERE NOT granted", 2).await;
+
+    // In this order, each batch would hold its first key while it waits for the gate.
+    let batches =
+        [["a", "gate", "b"].map(|name| read(&one, name)), ["b", "gate", "a"].map(|name| read(&other, name))];
+    breakpoint.resume().await;
+    db.wait_for_count("pg_locks WHERE classid = 1684824939 AND NOT granted", 2).await;
+    db.execute(&format!("SELECT pg_advisory_unlock({GATE})")).await;
+    in_time(SOON, try_join_all(batches.into_iter().flatten())).await.unwrap();
 }
 
 #[tokio::test]

@@ -57,6 +57,25 @@ const SLOW_COMMIT: &str = "SELECT pg_advisory_lock(7);
     CREATE CONSTRAINT TRIGGER slow AFTER INSERT ON distlock.leases INITIALLY DEFERRED
     FOR EACH ROW WHEN (NEW.key = 'shop:shared') EXECUTE FUNCTION slow()";
 
+/// A reader and a writer have separate rows, so no primary key keeps them apart.
+#[tokio::test]
+async fn a_writer_does_not_get_a_key_while_a_readers_grant_is_being_committed() {
+    let db = Database::start().await;
+    let (slow, store) = (db.store().await, db.store().await);
+    db.execute(&SLOW_COMMIT.replace("NEW.key = 'shop:shared'", "NEW.permit < 0")).await;
+    let reader = start(slow.acquire(&key("shared").with_shared(true), &OwnerToken::random(), LONG, false));
+    db.wait_for_count("pg_locks WHERE NOT granted", 1).await;
+
+    // The writer is sent alone or in a batch, and then in a batch that skips blocked keys.
+    let writer = start(store.acquire(&key("shared"), &OwnerToken::random(), LONG, false));
+    in_time(SOON, hold(&store, "sent after the writer")).await;
+    db.execute("SELECT pg_advisory_unlock(7)").await;
+
+    let (reader, writer) = tokio::try_join!(reader, writer).unwrap();
+    assert!(matches!(reader, Acquired::Granted { .. }), "{reader:?}");
+    assert!(matches!(writer, Acquired::Busy { .. }), "{writer:?}");
+}
+
 #[tokio::test]
 async fn another_process_s_slow_commit_only_delays_the_calls_for_its_key() {
     let db = Database::start().await;
@@ -87,10 +106,18 @@ async fn a_call_for_a_key_that_stays_blocked_fails_with_the_cause() {
     let db = Database::start().await;
     let locks = builder(&db.server.url()).response_timeout(Duration::from_secs(3)).connect().await.unwrap();
     let lock = locks.lock("locked").acquire().await.unwrap();
+    let other = locks.lock("also locked").acquire().await.unwrap();
     let operator = db.begin(READ_COMMITTED).await;
     operator.0.batch_execute("DELETE FROM distlock.leases").await.unwrap();
-    let error = lock.renew().await.unwrap_err();
-    assert!(error.to_string().contains("another transaction has locked"), "{error}");
+    // The later call is still retried after the first has timed out.
+    let later = async {
+        sleep(Duration::from_millis(500)).await;
+        other.renew().await
+    };
+    for renewed in <[_; 2]>::from(tokio::join!(lock.renew(), later)) {
+        let error = renewed.unwrap_err();
+        assert!(error.to_string().contains("another transaction has locked"), "{error}");
+    }
     operator.rollback().await;
     lock.renew().await.unwrap();
 }

@@ -162,6 +162,20 @@ async fn an_acquire_that_is_repeated_after_a_lost_reply_takes_no_second_permit()
     assert_eq!(db.count("distlock.leases").await, 1);
 }
 
+/// The caller counts its lease from the repeated request, so the server has to do that too.
+#[tokio::test]
+async fn a_repeated_acquire_gets_the_same_high_permit_for_a_whole_ttl() {
+    let db = Database::start().await;
+    let (store, semaphore, owner) = (db.store().await, key("k").with_permits(1000), OwnerToken::random());
+    hold_only(&db, "(VALUES (0))").await;
+    let permit = wait(&store, &semaphore, &owner).await.unwrap();
+    db.execute("UPDATE distlock.leases SET expires_at = now() + '1 min'").await;
+    assert_eq!(wait(&store, &semaphore, &owner).await, Some(permit));
+    let holder = store.inspect(&semaphore.at_permit(permit)).await.unwrap().unwrap();
+    assert!(holder.remaining > Some(LONG / 2), "{holder:?}");
+    assert_eq!(db.count("distlock.leases").await, 2);
+}
+
 /// Sends one operation for the key `k` as a process of version 1 does, and returns its reply.
 async fn version_1(db: &Database, operation: &str, owner: &str, number: i64) -> String {
     let call = format!(

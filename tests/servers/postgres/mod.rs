@@ -14,6 +14,7 @@ mod callers;
 mod check;
 mod commit;
 mod cover;
+mod cut_off;
 mod database;
 mod done;
 mod dropped_connections;

@@ -10,6 +10,7 @@ use tokio::{
 use super::{
     SOON,
     database::{Database, enqueue, key, manager_at},
+    outages::Log,
 };
 
 /// Passes a key from one manager to the other. Returns whether the waiter expected a notification.
@@ -49,10 +50,13 @@ async fn break_listen(server: u16) -> u16 {
 
 #[tokio::test]
 async fn waiters_poll_if_listen_fails() {
+    let (log, _logging) = Log::start();
     let db = Database::start().await;
     assert!(hand_over(&db, &db.locks, &db.manager().await).await);
     let deaf = manager_at(&PostgresServer::url_at(break_listen(db.server.port()).await)).await;
+    assert_eq!(log.take().matches("notifications failed").count(), 1);
     assert!(!hand_over(&db, &db.locks, &deaf).await);
+    assert!(hand_over(&db, &deaf, &db.locks).await, "one manager's polling has spread to another");
 }
 
 /// The waiter uses the store directly, because a manager's heartbeat would hide that it does not poll.

@@ -6,14 +6,18 @@ use std::{
     time::Duration,
 };
 
-use distlock::LockError;
+use distlock::{LockError, Store, StoreErrorKind};
 use futures_util::future::join_all;
-use test_support::in_time;
-use tracing::{Dispatch, subscriber::NoSubscriber};
+use test_support::{PostgresServer, Proxy, eventually, in_time};
+use tokio::{net::TcpListener, time::sleep};
+use tracing::{
+    Dispatch,
+    subscriber::{DefaultGuard, NoSubscriber},
+};
 
 use super::{
     SOON,
-    database::{Database, LOST, builder, is_busy, sqlstate},
+    database::{Database, LOST, builder, is_busy, key, manager_at, sqlstate},
 };
 
 #[tokio::test]
@@ -37,11 +41,21 @@ async fn a_crash_loses_no_lease_even_without_synchronous_commit() {
 }
 
 #[derive(Clone, Default)]
-struct Log(Arc<Mutex<Vec<u8>>>);
+pub(crate) struct Log(Arc<Mutex<Vec<u8>>>);
 
 impl Log {
+    /// Records the events of this thread, and of the stores that it starts, until the second value is dropped.
+    pub(crate) fn start() -> (Self, (Dispatch, DefaultGuard)) {
+        // With only one subscriber in the process, `tracing` lets another test's thread disable an event for all.
+        let second = Dispatch::new(NoSubscriber::new());
+        let log = Self::default();
+        let writer = log.clone();
+        let subscriber = tracing_subscriber::fmt().with_writer(move || writer.clone()).finish();
+        (log, (second, tracing::subscriber::set_default(subscriber)))
+    }
+
     /// Returns the lines since the previous call.
-    fn take(&self) -> String {
+    pub(crate) fn take(&self) -> String {
         String::from_utf8(std::mem::take(&mut self.0.lock().unwrap())).unwrap()
     }
 }
@@ -58,14 +72,7 @@ impl Write for Log {
 
 #[tokio::test]
 async fn calls_to_a_paused_server_time_out_and_the_outage_is_logged_once() {
-    // With only one subscriber in the process, `tracing` lets another test's thread disable an event for all.
-    let _second = Dispatch::new(NoSubscriber::new());
-    let log = Log::default();
-    let writer = log.clone();
-    let _logging = tracing::subscriber::set_default(
-        tracing_subscriber::fmt().with_writer(move || writer.clone()).finish(),
-    );
-
+    let (log, _logging) = Log::start();
     let db = Database::start().await;
     let timeout = Duration::from_secs(1);
     let locks = builder(&db.server.url()).response_timeout(timeout).connect_timeout(timeout).build().unwrap();
@@ -94,14 +101,63 @@ async fn calls_to_a_paused_server_time_out_and_the_outage_is_logged_once() {
 }
 
 #[tokio::test]
-async fn a_dropped_schema_is_created_again_with_a_warning() {
-    let _second = Dispatch::new(NoSubscriber::new());
-    let log = Log::default();
-    let writer = log.clone();
-    let _logging = tracing::subscriber::set_default(
-        tracing_subscriber::fmt().with_writer(move || writer.clone()).finish(),
-    );
+async fn an_outage_is_logged_if_the_server_has_never_responded() {
+    let (log, _logging) = Log::start();
+    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = PostgresServer::url_at(silent.local_addr().unwrap().port());
+    let locks = builder(&url).connect_timeout(Duration::from_millis(50)).build().unwrap();
+    locks.inspect("key").await.unwrap_err();
+    assert_eq!(log.take().matches("lock server is unavailable").count(), 1);
+}
 
+/// A serverless database has to resume first.
+#[tokio::test]
+async fn the_time_to_connect_does_not_count_against_the_response_timeout() {
+    const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+    let db = Database::start().await;
+    let proxy = Proxy::to(db.server.port()).await;
+    let url = PostgresServer::url_at(proxy.port());
+    let locks = builder(&url).response_timeout(RESPONSE_TIMEOUT).build().unwrap();
+    proxy.let_replies_flow(false);
+    let resume = async {
+        sleep(RESPONSE_TIMEOUT + Duration::from_millis(200)).await;
+        proxy.let_replies_flow(true);
+    };
+    tokio::join!(locks.inspect("key"), resume).0.unwrap();
+}
+
+#[tokio::test]
+async fn a_pause_costs_no_new_connection() {
+    let db = Database::start().await;
+    let proxy = Proxy::to(db.server.port()).await;
+    let locks = manager_at(&PostgresServer::url_at(proxy.port())).await;
+    proxy.let_replies_flow(false);
+    // After a second without a request, the manager pings the server.
+    sleep(Duration::from_millis(1100)).await;
+    let respond_late = async {
+        sleep(Duration::from_millis(200)).await;
+        proxy.let_replies_flow(true);
+    };
+    tokio::join!(locks.inspect("key"), respond_late).0.unwrap();
+    assert_eq!(proxy.accepted(), 1);
+}
+
+/// A pooler can move a connection to a standby, which may lack the latest records.
+#[tokio::test]
+async fn no_record_is_read_from_a_server_that_has_become_read_only() {
+    let db = Database::start().await;
+    let store = db.store().await;
+    db.execute("ALTER SYSTEM SET default_transaction_read_only = on").await;
+    db.execute("SELECT pg_reload_conf()").await;
+    eventually(SOON, || async {
+        store.done(&key("job")).await.is_err_and(|error| error.kind() == StoreErrorKind::ReadOnly)
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_dropped_schema_is_created_again_with_a_warning() {
+    let (log, _logging) = Log::start();
     let db = Database::start().await;
     let old = db.acquire("old").await;
     assert!(!log.take().contains("recreated"));

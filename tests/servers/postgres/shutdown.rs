@@ -2,12 +2,15 @@
 
 use std::{future::pending, sync::Arc, time::Duration};
 
-use distlock::{LockManager, PostgresStore, Store};
+use distlock::{Acquired, LockManager, OwnerToken, PostgresStore, Store};
 use futures_util::FutureExt;
 use test_support::{PostgresServer, eventually, in_time};
 use tokio::time::sleep;
 
-use super::{LONG, SOON, database::manager_at};
+use super::{
+    LONG, SOON,
+    database::{hold, key, manager_at},
+};
 use crate::wrapped_store::Wrapped;
 
 const BACKENDS: &str = "SELECT ARRAY(
@@ -105,6 +108,21 @@ async fn a_shared_store_keeps_its_connection_for_the_other_manager() {
     assert_eq!(backends(&server).await, before);
 
     second.shutdown().await;
+    wait_until_closed(&server).await;
+}
+
+#[tokio::test]
+async fn a_shutdown_closes_the_connection_after_a_busy_call_and_an_expired_lease() {
+    let (server, url) = server_with_database().await;
+    let store = Arc::new(open(&url));
+    let holder = hold(&store, "held").await;
+    let acquired = store.acquire(&key("held"), &OwnerToken::random(), LONG, false).await.unwrap();
+    assert!(matches!(acquired, Acquired::Busy { .. }), "{acquired:?}");
+    store.release(&key("held"), &holder).await.unwrap();
+    store.acquire(&key("expired"), &holder, Duration::from_millis(1), false).await.unwrap();
+
+    let locks = manager_of(store);
+    locks.shutdown().await;
     wait_until_closed(&server).await;
 }
 

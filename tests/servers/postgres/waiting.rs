@@ -35,6 +35,17 @@ async fn a_release_notifies_a_waiter_of_another_instance() {
 }
 
 #[tokio::test]
+async fn a_waiter_that_gives_up_leaves_the_queue() {
+    let db = Database::start().await;
+    let (_lock, store, waiter) = (db.acquire("account").await, db.store().await, OwnerToken::random());
+    enqueue(&store, "account", &waiter).await;
+    assert!(store.is_queued(&waiter));
+    assert!(store.release(&key("account"), &waiter).await.unwrap());
+    assert!(!store.is_queued(&waiter));
+    assert_eq!(db.count("distlock.waiters").await, 0);
+}
+
+#[tokio::test]
 async fn a_dead_waiter_does_not_cost_a_ttl() {
     let db = Database::start().await;
     let (other, lock) = (db.manager().await, db.acquire("account").await);

@@ -11,7 +11,7 @@ use super::{
     environment::{CONNECTED, connect_with},
     kind,
     mocks::{SSL_REQUEST, forward, listen, read_body},
-    patient, trusting_server,
+    patient, trusting_server, url_as,
 };
 
 const WARNING: &str = "failed to connect with TLS; retrying without encryption";
@@ -44,6 +44,16 @@ fn a_server_without_tls_causes_no_fallback() {
     let output = connect_with(&server, &format!("{}?user=nobody", server.url()), &[]);
     assert_mentions(&output, r#"role "nobody" does not exist"#);
     assert!(!output.contains("TLS"), "{output}");
+}
+
+/// A fallback would send the password without encryption.
+#[tokio::test]
+async fn a_wrong_password_causes_no_fallback() {
+    let server = Ca::new("ca").server("host all all 127.0.0.1/32 password");
+    server.execute("CREATE ROLE app LOGIN").await;
+    let error = connect_error(&url_as(&server, "app:wrong", "postgres")).await;
+    assert_mentions(&error, "password authentication failed");
+    assert!(!error.to_string().contains("without TLS"), "{error}");
 }
 
 #[tokio::test]

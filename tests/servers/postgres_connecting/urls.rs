@@ -1,6 +1,6 @@
 //! The URLs that drivers and providers write, and mistakes in them.
 
-use distlock::{PostgresStore, StoreErrorKind};
+use distlock::{LockError, PostgresStore, StoreErrorKind};
 use test_support::PostgresServer;
 
 use super::{
@@ -155,6 +155,12 @@ fn another_format_is_named_without_showing_its_password() {
         assert_mentions(&error, reason);
         assert!(!format!("{error:#?}").contains("hunter"), "{error}");
     }
+}
+
+#[test]
+fn the_store_rejects_the_url_of_another_store() {
+    let opened = PostgresStore::open("redis://db.test/0");
+    assert!(matches!(opened, Err(LockError::Config { .. })), "{opened:?}");
 }
 
 #[test]
