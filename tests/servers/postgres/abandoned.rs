@@ -5,11 +5,15 @@ use std::{process::Command, time::Duration};
 use distlock::{LockManager, OwnerToken, PostgresStore, Store, StoreError};
 use futures_util::future::join_all;
 use test_support::{PgBouncer, PostgresServer, Proxy, eventually, free_port, in_time};
-use tokio::time::{Instant, sleep};
+use tokio::{
+    task::unconstrained,
+    time::{Instant, sleep},
+};
 
 use super::{
     LONG, SOON,
     database::{Database, builder, hold, key},
+    outages::Log,
 };
 
 const MANAGERS: &str = "pg_stat_activity WHERE application_name LIKE 'distlock%'";
@@ -137,6 +141,21 @@ async fn a_request_that_times_out_is_cancelled_before_its_caller_gets_the_error(
             db.wait_for_count(WAITING_FOR_STANDBY, 0).await;
         }
     }
+}
+
+/// The server still accepts connections. If each batch waited for its own timeout, this would take a minute.
+#[tokio::test]
+async fn a_request_that_times_out_fails_the_backlog_and_is_logged() {
+    let (log, _logging) = Log::start();
+    let db = Database::start().await;
+    let store =
+        PostgresStore::open(&format!("{}?connect_timeout=20s&response_timeout=1s", db.server.url())).unwrap();
+    db.lose_the_standby().await;
+    let acquire = |n| store.acquire(&key(&format!("key:{n}")), &OwnerToken::random(), LONG, false);
+    for acquired in in_time(SOON, unconstrained(join_all((0..4000).map(acquire)))).await {
+        assert!(acquired.as_ref().is_err_and(StoreError::is_transient), "{acquired:?}");
+    }
+    assert_eq!(log.take().matches("lock server is unavailable").count(), 1);
 }
 
 /// The server only acts on the cancel request after the manager has stopped waiting for that.

@@ -53,6 +53,23 @@ async fn a_renewal_overtakes_queued_acquires() {
 }
 
 #[tokio::test]
+async fn a_release_keeps_its_place_in_the_backlog_while_no_caller_leaves() {
+    let db = Database::start().await;
+    let store = db.store().await;
+    let owner = hold(&store, "held").await;
+    on_each_lease(&db, "INSERT OR DELETE", "INSERT INTO public.writes (value) VALUES (TG_OP)").await;
+    let breakpoint = Breakpoint::at(&db, "BEFORE INSERT").await;
+    breakpoint.enable().await;
+    let queued: Vec<_> =
+        (0..200).map(|n| queue(store.acquire(&key(&format!("new:{n}")), &owner, LONG, false))).collect();
+    let release = queue(store.release(&key("held"), &owner));
+    breakpoint.resume().await;
+
+    tokio::try_join!(try_join_all(queued), release).unwrap();
+    assert_eq!(db.writes().await.last().unwrap(), "DELETE");
+}
+
+#[tokio::test]
 async fn steady_renewals_do_not_starve_an_acquire() {
     let db = Database::start().await;
     let store = db.store().await;

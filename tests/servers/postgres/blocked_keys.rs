@@ -8,7 +8,7 @@ use futures_util::{
     FutureExt,
     future::{join_all, try_join_all},
 };
-use test_support::in_time;
+use test_support::{eventually, in_time};
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -66,8 +66,9 @@ async fn a_writer_does_not_get_a_key_while_a_readers_grant_is_being_committed() 
     let reader = start(slow.acquire(&key("shared").with_shared(true), &OwnerToken::random(), LONG, false));
     db.wait_for_count("pg_locks WHERE NOT granted", 1).await;
 
-    // The writer is sent alone or in a batch, and then in a batch that skips blocked keys.
+    // The writer is sent alone, then in a batch, and then in a batch that skips blocked keys.
     let writer = start(store.acquire(&key("shared"), &OwnerToken::random(), LONG, false));
+    eventually(SOON, || async { db.server.log().contains("lock timeout") }).await;
     in_time(SOON, hold(&store, "sent after the writer")).await;
     db.execute("SELECT pg_advisory_unlock(7)").await;
 
@@ -214,6 +215,21 @@ async fn a_stuck_key_with_a_caller_that_retries_fails_no_call_for_a_hot_key() {
 #[tokio::test]
 async fn many_stuck_keys_with_callers_that_retry_fail_no_call_for_a_hot_key() {
     assert_that_stuck_keys_fail_no_call_for_a_hot_key(64).await;
+}
+
+#[tokio::test]
+async fn new_stuck_keys_do_not_each_delay_the_other_keys() {
+    let db = database_that_logs_waits().await;
+    let store = db.store().await;
+    block_keys(&db, 30).await;
+    let began = Instant::now();
+    for n in 1..=30 {
+        drop(start(store.acquire(&key(&format!("stuck:{n}")), &OwnerToken::random(), LONG, false)));
+        hold(&store, &format!("free:{n}")).await;
+    }
+    // The first batch waits too, before the retries have their initial burst.
+    let waits = db.server.log().matches("still waiting for").count() as u64;
+    assert!(waits <= 12 + 3 * began.elapsed().as_secs(), "{waits} waits in {:?}", began.elapsed());
 }
 
 /// Callers with `once` read their key too, and so does a call that reports the holder.

@@ -254,6 +254,8 @@ async fn assert_acquires_behind_a_rollback(permits: usize) {
 
     let proxy = Proxy::to(db.server.port()).await;
     let locks = manager_at(&PostgresServer::url_at(proxy.port())).await;
+    // The first acquire prepares a statement, and the reply to that must not be the one that is held back.
+    locks.lock("other").run(async {}).await.unwrap();
     let now: String = db.value("SELECT clock_timestamp()::text").await;
     proxy.let_replies_flow(false);
     let call = tokio::spawn(locks.lock("account").permits(permits).acquire());

@@ -94,6 +94,7 @@ async fn a_release_does_not_wait_for_another_session_s_notification() {
     let hand_over = async {
         db.wait_for_count("pg_stat_activity WHERE wait_event = 'SyncRep'", 1).await;
         in_time(SOON, hand_over(&db, &db.locks, &other)).await;
+        let _lock = in_time(SOON, db.acquire("afterwards")).await;
     };
     tokio::select! {
         committed = application.batch_execute(commit) => panic!("{committed:?}"),

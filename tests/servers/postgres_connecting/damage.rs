@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use distlock::{CheckState, CheckSubject, LockError, PostgresStore, StoreErrorKind};
-use test_support::{PostgresServer, eventually};
+use test_support::{PostgresServer, VERSION_1, eventually};
 
 use super::{
     SOON, assert_mentions, assert_works, connect, connect_error,
@@ -44,6 +44,12 @@ async fn every_missing_part_is_named_and_the_script_restores_it() {
         admin.batch_execute(PostgresStore::SCHEMA).await.unwrap();
         assert_eq!(admin.query_one(CONTENTS, &[]).await.unwrap().get::<_, &str>(0), intact);
     }
+
+    // An upgrade must not replace a lost table either.
+    server
+        .execute(&format!("DROP SCHEMA distlock CASCADE; {VERSION_1}; DROP TABLE distlock.completions"))
+        .await;
+    assert_mentions(&connect_error(&server.url()).await, "table completions");
 }
 
 #[tokio::test]
