@@ -176,7 +176,7 @@ async fn a_command_that_is_no_longer_polled_on_the_old_connection_does_not_block
     closing.during(&server, 3).await;
     let call = tokio::spawn(locks.lock("k").acquire());
     closing.during(&server, 25).await;
-    in_time(SOON, call).await.unwrap().unwrap();
+    drop(in_time(SOON, call).await.unwrap().unwrap());
 }
 
 #[tokio::test]
