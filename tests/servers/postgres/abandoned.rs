@@ -260,3 +260,17 @@ async fn attempts_to_connect_back_off() {
         "{attempts}"
     );
 }
+
+/// The CLI's manager first looks for the schema on a separate connection.
+#[tokio::test]
+async fn a_manager_that_only_inspects_keeps_one_connection() {
+    let db = Database::start().await;
+    let proxy = Proxy::to(db.server.port()).await;
+    let observer = builder(&PostgresServer::url_at(proxy.port())).observer().connect().await.unwrap();
+    for _ in 0..3 {
+        observer.inspect("key").await.unwrap();
+    }
+    assert_eq!(proxy.accepted(), 2);
+    // The other backend belongs to the fixture's manager.
+    db.wait_for_count(MANAGERS, 2).await;
+}

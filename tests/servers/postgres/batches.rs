@@ -2,16 +2,17 @@
 
 use std::time::Duration;
 
-use distlock::{Acquired, LockError, OwnerToken, PostgresStore, Store, StoreFuture};
+use distlock::{Acquired, LockError, OwnerToken, PostgresStore, Store, StoreError, StoreFuture};
 use futures_util::{
     FutureExt,
     future::{join_all, try_join_all},
 };
 use test_support::{eventually, in_time};
-use tokio::task::unconstrained;
+use tokio::{task::unconstrained, time::sleep};
 
 use super::{
     LONG, SOON,
+    blocked_keys::block_keys,
     database::{Breakpoint, Database, READ_COMMITTED, hold, key},
 };
 
@@ -89,6 +90,48 @@ async fn steady_renewals_do_not_starve_an_acquire() {
 }
 
 #[tokio::test]
+async fn steady_renewals_do_not_starve_the_retry_of_a_blocked_acquire() {
+    let db = Database::start().await;
+    let store = db.store().await;
+    block_keys(&db, 1).await;
+    let acquire = tokio::spawn(store.acquire(&key("stuck:1"), &OwnerToken::random(), LONG, false));
+    eventually(SOON, || async { db.server.log().contains("lock timeout") }).await;
+    let owner = hold(&store, "held").await;
+    on_each_lease(&db, "INSERT OR UPDATE", "INSERT INTO public.writes (value) VALUES (TG_OP)").await;
+    let breakpoint = Breakpoint::at(&db, "BEFORE UPDATE").await;
+
+    breakpoint.enable().await;
+    let in_flight = tokio::spawn(store.renew(&key("held"), &owner, LONG));
+    db.wait_for_count("pg_locks WHERE objid = 7 AND objsubid = 1 AND NOT granted", 1).await;
+    let next = queue(store.renew(&key("held"), &owner, LONG));
+    // The retry is due after at most 50 ms.
+    sleep(Duration::from_millis(60)).await;
+    db.execute("SELECT pg_advisory_unlock(1684824939, distlock.slot_4(sha256('shop:stuck:1')))").await;
+    breakpoint.resume().await;
+
+    tokio::try_join!(in_flight.map(Result::unwrap), acquire.map(Result::unwrap), next).unwrap();
+    assert_eq!(db.writes().await, ["UPDATE", "INSERT", "UPDATE"]);
+}
+
+/// Each batch is faster than the response timeout, but the backlog is not.
+#[tokio::test]
+async fn a_renewal_times_out_in_a_long_backlog() {
+    let db = Database::start().await;
+    let (store, owner) = (db.store().await, OwnerToken::random());
+    let keys: Vec<_> = (0..512).map(|n| key(&format!("held:{n}"))).collect();
+    try_join_all(keys.iter().map(|key| store.acquire(key, &owner, LONG, false))).await.unwrap();
+    on_each_lease(&db, "UPDATE", "PERFORM pg_sleep(0.003)").await;
+
+    let store =
+        PostgresStore::open(&format!("{}?connect_timeout=20s&response_timeout=1s", db.server.url())).unwrap();
+    let renewed = unconstrained(join_all(keys.iter().map(|key| store.renew(key, &owner, LONG)))).await;
+    assert!(
+        renewed.iter().any(|renewed| renewed.as_ref().is_err_and(StoreError::is_transient)),
+        "{renewed:?}"
+    );
+}
+
+#[tokio::test]
 async fn the_newest_acquires_go_first_after_a_cancellation_although_a_renewal_is_due() {
     let db = Database::start().await;
     let held = db.acquire("held").await;
@@ -150,7 +193,7 @@ async fn a_manager_rejects_the_leases_that_it_could_not_renew() {
 }
 
 #[tokio::test]
-async fn released_and_expired_leases_do_not_count_against_the_limit() {
+async fn a_lease_counts_against_the_limit_until_it_is_released_or_expires() {
     let db = Database::start().await;
     let (store, owner) = (db.store().await, OwnerToken::random());
     // A manager with one batch of leases has no limit.
@@ -167,7 +210,8 @@ async fn released_and_expired_leases_do_not_count_against_the_limit() {
         assert!(is_accepted(n).await, "rejected after {n} releases");
     }
 
-    join_all((100..200).map(acquire)).await;
+    let burst = unconstrained(join_all((100..500).map(acquire))).await;
+    assert!(burst.iter().any(Result::is_err), "the whole burst was accepted");
     // The manager also accepts two calls whenever it needs a new estimate of the server's speed.
     eventually(SOON, || async {
         is_accepted(0).await && is_accepted(1).await && is_accepted(2).await && is_accepted(3).await

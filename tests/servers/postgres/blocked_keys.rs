@@ -124,7 +124,7 @@ async fn a_call_for_a_key_that_stays_blocked_fails_with_the_cause() {
 }
 
 /// Takes the locks that another process's batch holds until it has committed, for the keys `stuck:1` to `stuck:{count}`.
-async fn block_keys(db: &Database, count: usize) {
+pub(crate) async fn block_keys(db: &Database, count: usize) {
     db.execute(&format!(
         "SELECT pg_advisory_lock(1684824939, get_byte(id, 0) * 256 + get_byte(id, 1))
         FROM generate_series(1, {count}) AS n, sha256(('shop:stuck:' || n)::bytea) AS id"
@@ -300,4 +300,29 @@ async fn no_manager_starves_on_a_busy_reader_key() {
 async fn no_manager_starves_on_a_busy_semaphore() {
     assert_that_no_manager_starves(async |locks| locks.lock("busy").permits(20).run(async {}).await.unwrap())
         .await;
+}
+
+/// Two sessions take turns with the slot of `stuck:1`, so a request has to wait in the server's queue for that slot.
+#[tokio::test]
+async fn one_stuck_key_does_not_starve_a_key_that_is_never_free() {
+    const SLOT: &str = "1684824939, distlock.slot_4(sha256('shop:stuck:1'))";
+    let db = Database::start().await;
+    let (store, sessions) = (db.store().await, [db.server.client().await, db.server.client().await]);
+    let acquire = |name| start(store.acquire(&key(name), &OwnerToken::random(), LONG, false));
+    block_keys(&db, 2).await;
+    let (busy, _stuck) = (acquire("stuck:1"), acquire("stuck:2"));
+    hold(&store, "sent after both").await;
+
+    let take_turns = format!(
+        "DO $$ BEGIN LOOP PERFORM pg_advisory_xact_lock({SLOT}), pg_sleep(0.01); COMMIT; END LOOP; END $$"
+    );
+    let unblock = async {
+        db.wait_for_count("pg_stat_activity WHERE query LIKE 'DO %' AND wait_event = 'advisory'", 2).await;
+        db.execute(&format!("SELECT pg_advisory_unlock({SLOT})")).await;
+        in_time(SOON, busy).await.unwrap()
+    };
+    tokio::select! {
+        ended = try_join_all(sessions.iter().map(|session| session.batch_execute(&take_turns))) => panic!("{ended:?}"),
+        acquired = unblock => assert!(matches!(acquired, Acquired::Granted { .. }), "{acquired:?}"),
+    }
 }
