@@ -315,6 +315,28 @@ mod tests {
     }
 
     #[test]
+    fn a_busy_key_does_not_wait_for_the_budget_of_a_stuck_key() {
+        let (mut backlog, mut now) = (Backlog::new(100 * TIMEOUT), Instant::now());
+        push(&mut backlog, Action::Release, "stuck");
+        push(&mut backlog, Action::Release, "busy");
+        let (busy, mut waits) = (backlog.others[1].operation.key_id, 0);
+        for _ in 0..100 {
+            let mut batch = backlog.next_batch(now);
+            waits += usize::from(backlog.awaited_key() == busy);
+            // The busy key gets its slot at every third wait, and its next operation follows at once.
+            if backlog.awaited_key() == busy && waits % 3 == 0 {
+                for job in batch.extract_if(.., |job| job.operation.key_id == busy) {
+                    backlog.on_success(&job.operation, now);
+                    push(&mut backlog, Action::Release, "busy");
+                }
+            }
+            backlog.put_back(batch, Vec::new(), now);
+            now += Duration::from_millis(100);
+        }
+        assert!(waits >= 40, "{waits}");
+    }
+
+    #[test]
     fn an_operation_behind_a_backlog_of_renewals_times_out() {
         let mut backlog = Backlog::new(TIMEOUT);
         let mut acquire = push(&mut backlog, Action::Acquire, "free");
