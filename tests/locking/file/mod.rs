@@ -22,6 +22,7 @@ mod full_disk;
 mod hardened;
 #[cfg(target_os = "linux")]
 mod host_name;
+mod idle_threads;
 mod paths;
 #[cfg(target_os = "linux")]
 mod races;
