@@ -23,7 +23,7 @@ pub(super) fn window(key: u64) -> Duration {
 
 /// What the workers lock. All times are in ms.
 ///
-/// Keys are numbered. The plain keys come first, followed by one key each for `lead`, `once`, `replay`,
+/// Keys are numbered. The plain keys come first, followed by one key each for leaders, `once`, `replay`,
 /// `shared` and `permits`.
 #[derive(Clone, Copy)]
 pub(super) struct Load {

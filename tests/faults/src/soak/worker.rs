@@ -99,7 +99,7 @@ impl Worker {
 async fn take_locks(
     locks: &LockManager,
     is_over: &AtomicBool,
-    log: &Log,
+    log: &Arc<Log>,
     mut chance: Chance,
     load: Load,
     kind: Kind,

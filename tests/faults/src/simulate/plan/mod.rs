@@ -41,7 +41,7 @@ pub enum Asks {
     OneKey,
     /// All keys by `lock_all`. It names its own key first.
     AllKeys,
-    /// Terms by `lead`, until its body has come to its end in one.
+    /// Terms by `Election::run`, until one has run to its end.
     ToLead,
 }
 
@@ -93,7 +93,7 @@ pub struct Call {
     pub at_least: u64,
     /// The call goes on in another runtime of its process after this time, if there is one.
     pub moves_after: Option<u64>,
-    /// The call is dropped after this time, if it stays in its runtime.
+    /// The call is dropped after this time, if it stays in its runtime or is a candidate in an election.
     pub dropped_after: Option<u64>,
     /// The body's awaits.
     pub body: Vec<u64>,
