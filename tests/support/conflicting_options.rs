@@ -10,7 +10,7 @@ enum Interface {
 use Interface::{Attribute, Builder, Cli};
 
 /// The options, spelled as in the attribute. A call has `wait`, unless it has `no-wait`.
-const OPTIONS: [&str; 13] = [
+const OPTIONS: [&str; 14] = [
     "keys",
     "once",
     "permits=2",
@@ -18,6 +18,7 @@ const OPTIONS: [&str; 13] = [
     "shared",
     "fenced",
     "at_least",
+    "lock_delay",
     "renew=false",
     "fair=false",
     "on_lost=finish",
@@ -27,7 +28,7 @@ const OPTIONS: [&str; 13] = [
 ];
 
 /// The options that the CLI does not have.
-const NOT_IN_CLI: [&str; 4] = ["renew=false", "fair=false", "on_lost=finish", "release=background"];
+const NOT_IN_CLI: [&str; 5] = ["lock_delay", "renew=false", "fair=false", "on_lost=finish", "release=background"];
 
 /// Pairs of options in the order of `OPTIONS`, and the interfaces that reject them. Every other pair is accepted.
 const CONFLICTS: &[(&str, &str, &[Interface])] = &[
@@ -46,6 +47,7 @@ const CONFLICTS: &[(&str, &str, &[Interface])] = &[
     ("permits=2", "fair=false", &[Attribute, Builder]),
     ("shared", "fenced", &[Attribute, Builder, Cli]),
     ("shared", "at_least", &[Attribute, Builder, Cli]),
+    ("shared", "lock_delay", &[Attribute, Builder]),
     ("shared", "fair=false", &[Attribute, Builder]),
     // The builder accepts the remaining pairs. They are harmless, and existing programs may use them.
     //

@@ -116,7 +116,8 @@ impl TestLocks {
     /// - A function with [`OnLost::Finish`](crate::OnLost::Finish) runs to completion, and its guard reports
     ///   the loss.
     ///
-    /// For every value of `reason`, the key becomes free when the guard or the function's future is dropped.
+    /// The key becomes free when the guard or the function's future is dropped. With [`LostReason::Shutdown`], a
+    /// cancelled function first keeps its key for the [`lock_delay`](crate::LockRequest::lock_delay).
     ///
     /// # Panics
     /// Panics if the key is empty or longer than 4,096 bytes.
@@ -219,11 +220,17 @@ impl TestLocks {
 
     /// Describes what still holds a key, for the panic message.
     fn holder(&self, key: &Key) -> String {
-        match (self.manager.state().test_leases.has_body(key), self.store.change_fault(key, |fault| fault)) {
+        let leases = &self.manager.state().test_leases;
+        match (leases.has_body(key), self.store.change_fault(key, |fault| fault)) {
             (Some(true), _) => "a locked function is still running".to_owned(),
             (Some(false), _) => "a guard still holds it".to_owned(),
             (None, Some(Fault::Fails(kind))) => {
                 format!("no function or guard holds it, but the release fails with {kind:?}")
+            }
+            (None, _) if leases.is_delayed(key) => {
+                "its function was cancelled, so it stays locked for the `lock_delay`, 5 s by default; wait for that \
+                 delay, or set `lock_delay = 0` if the function only reads"
+                    .to_owned()
             }
             (None, _) => {
                 "no function or guard holds it, but `at_least` keeps it locked, or the runtime that should \

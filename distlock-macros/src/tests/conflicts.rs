@@ -7,6 +7,7 @@ fn argument(option: &str) -> &str {
         "keys" => r#"keys = ["a", "b"]"#,
         "once" => "once = 60",
         "at_least" => "at_least = 1",
+        "lock_delay" => "lock_delay = 1",
         "max_hold" => "max_hold = 60",
         _ => option,
     }

@@ -17,6 +17,7 @@ fn with_option(request: LockRequest, option: &str) -> LockRequest {
         "shared" => request.shared(),
         "fenced" => request.fenced(),
         "at_least" => request.at_least(SECOND),
+        "lock_delay" => request.lock_delay(SECOND),
         "renew=false" => request.renew(false),
         "fair=false" => request.fair(false),
         "on_lost=finish" => request.on_lost(OnLost::Finish),

@@ -5,6 +5,8 @@ use std::{
     sync::{Arc, OnceLock, Weak},
 };
 
+use tokio::time::Instant;
+
 use crate::{
     engine::lease::Lease,
     types::{error::LostReason, key::Key},
@@ -23,6 +25,8 @@ struct State {
     planned: HashMap<Key, LostReason>,
     /// The name of every key that has ever had a lease.
     acquired: BTreeSet<String>,
+    /// The end of the latest lock delay of each key.
+    delayed_until: HashMap<Key, Instant>,
 }
 
 impl TestLeases {
@@ -47,9 +51,16 @@ impl TestLeases {
 
     /// Removes a lease whose guard was dropped. The keeper may keep the lease alive for longer.
     pub(crate) fn remove(&self, lease: &Lease) {
-        if let Some(state) = self.0.get() {
-            state.lock().leases.retain(|other| !std::ptr::eq(other.as_ptr(), lease));
+        let Some(mut state) = self.0.get().map(Mutex::lock) else { return };
+        state.leases.retain(|other| !std::ptr::eq(other.as_ptr(), lease));
+        if let Some(until) = lease.end_of_lock_delay(Instant::now()) {
+            state.delayed_until.insert(lease.key.clone(), until);
         }
+    }
+
+    /// Returns whether the key is in the lock delay of a cancelled function.
+    pub(crate) fn is_delayed(&self, key: &Key) -> bool {
+        self.state().delayed_until.get(key).is_some_and(|until| *until > Instant::now())
     }
 
     /// Returns the name of every key that has ever had a lease.

@@ -1,6 +1,6 @@
 //! Applies the shared rules to the contents of a shard.
 
-use std::mem;
+use std::{mem, time::Duration};
 
 use tokio::time::Instant;
 
@@ -77,6 +77,20 @@ impl<'a> State<'a> {
             self.marked_until = self.marked_until.max(lease).max(wait);
         }
         Ok(output)
+    }
+
+    /// Makes the owner's lease end after `rest`, even if its process ends first. Returns whether the owner has a lease.
+    pub(super) fn keep_taken(
+        &mut self,
+        key: &Key,
+        owner: StoredOwner,
+        rest: Duration,
+    ) -> Result<bool, StoreError> {
+        let is_kept = self.with_key(key, |txn| txn.renew(owner, rest))?;
+        if is_kept && let Some(state) = self.decoded.get_mut(key) {
+            self.takeover.mark(state, owner, false);
+        }
+        Ok(is_kept)
     }
 
     /// Removes the dead holders and waiters that keep `owner` from getting the key.

@@ -5,6 +5,7 @@ use std::fmt;
 use http::{Extensions, HeaderMap, StatusCode, response::Parts};
 
 use super::body::Buffered;
+use crate::web::grpc;
 
 /// Returns whether a retry should get this status again. This is the default of `record_if`.
 ///
@@ -16,6 +17,13 @@ pub(super) fn is_final(status: StatusCode) -> bool {
     let is_about_routing = matches!(status.as_u16(), 307 | 308 | 404 | 405 | 421);
     let is_transient = matches!(status.as_u16(), 408 | 409 | 423 | 425 | 429 | 500..);
     !(is_about_credentials || is_about_headers || is_about_routing || is_transient)
+}
+
+/// The default of `record_response_if`.
+pub(super) fn is_final_response(response: &HandlerResponse<'_>) -> bool {
+    // A gRPC status is a trailer, unless the call failed before its first message.
+    !grpc::is_transient_failure(response.headers())
+        && !response.trailers().is_some_and(grpc::is_transient_failure)
 }
 
 /// A handler's response, as the condition of

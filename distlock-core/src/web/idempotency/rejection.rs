@@ -4,16 +4,19 @@ use std::sync::Arc;
 
 use axum::response::{IntoResponse, Response};
 use http::{
-    HeaderValue, StatusCode,
-    header::{CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE},
+    HeaderValue,
+    header::{RETRY_AFTER, WWW_AUTHENTICATE},
     request::Parts,
 };
 
-use super::{Settings, grpc};
+use super::Settings;
 use crate::{
     telemetry::events,
     types::error::LockError,
-    web::problem::{Problem, document},
+    web::{
+        grpc::Protocol,
+        middleware::{HANDLER_CANCELLED, problem_response},
+    },
 };
 
 /// Why the layer responds in place of the handler.
@@ -51,11 +54,7 @@ impl Rejection {
                 "already-done",
                 "this request was already processed, but its response is not available; do not retry it",
             ),
-            Self::HandlerCancelled => (
-                500,
-                "handler-cancelled",
-                "this request was cancelled before it finished; it may or may not have taken effect",
-            ),
+            Self::HandlerCancelled => HANDLER_CANCELLED,
         }
     }
 }
@@ -64,38 +63,29 @@ impl Rejection {
 #[derive(Clone)]
 pub(super) struct ErrorResponder {
     settings: Arc<Settings>,
-    grpc_content_type: Option<HeaderValue>,
+    protocol: Protocol,
 }
 
 impl ErrorResponder {
     pub(super) fn new(settings: &Arc<Settings>, request: &Parts) -> Self {
-        Self { settings: Arc::clone(settings), grpc_content_type: grpc::content_type(&request.headers) }
+        Self { settings: Arc::clone(settings), protocol: Protocol::of(&request.headers) }
     }
 
     pub(super) fn rejection(&self, rejection: Rejection) -> Response {
         let (status, name, detail) = rejection.describe();
         let detail = detail.replace("{header}", self.settings.key_header.as_str());
         events::request_rejected(status, name);
-        let body = document(status, Some(name), &detail, None);
-        let status = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        let mut response = (status, [(CONTENT_TYPE, Problem::CONTENT_TYPE)], body).into_response();
+        let mut response = problem_response(status, name, &detail);
         if rejection == Rejection::Overloaded {
             response.headers_mut().insert(RETRY_AFTER, HeaderValue::from(1));
         }
         if rejection == Rejection::Unauthenticated {
             response.headers_mut().insert(WWW_AUTHENTICATE, self.settings.challenge.clone());
         }
-        self.in_protocol(response, &detail)
+        self.protocol.convert(response, &detail)
     }
 
     pub(super) fn lock_error(&self, error: &LockError) -> Response {
-        self.in_protocol(error.problem().into_response(), error.public_message())
-    }
-
-    fn in_protocol(&self, response: Response, message: &str) -> Response {
-        match &self.grpc_content_type {
-            Some(content_type) => grpc::from_http_error(response, content_type.clone(), message),
-            None => response,
-        }
+        self.protocol.convert(error.problem().into_response(), error.public_message())
     }
 }
