@@ -26,7 +26,7 @@ async fn with_keys(key: &'static str) -> Result<(), LockError> {
     Ok(())
 }
 
-#[distributed_lock(key = key, once = "1h", replay)]
+#[distributed_lock(key = key, once = "1h", replay, detach = false)]
 async fn replayed(key: &'static str) -> Result<(), LockError> {
     Ok(())
 }
@@ -64,7 +64,7 @@ async fn a_timeout_stops_a_loop_of_calls_with_an_invalid_key() {
         .await;
 }
 
-#[distributed_lock(key = "order", once = "1h", replay, fingerprint = Unserialisable)]
+#[distributed_lock(key = "order", once = "1h", replay, fingerprint = Unserialisable, detach = false)]
 async fn with_bad_fingerprint() -> Result<(), LockError> {
     Ok(())
 }

@@ -6,7 +6,7 @@ use tokio_postgres::Transaction;
 use super::{commit::Error, database::Database};
 
 /// Uses `check` for the even rows, and a ticket for the odd ones.
-#[distributed_lock(key = "row:{row}", locks = locks, once = "1h", guard = lock)]
+#[distributed_lock(key = "row:{row}", locks = locks, once = "1h", guard = lock, detach = false)]
 async fn import_row(locks: &LockManager, tx: &mut Transaction<'_>, row: i64) -> Result<(), Error> {
     if row % 2 == 0 {
         lock.check(tx).await?;

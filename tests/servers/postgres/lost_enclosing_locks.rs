@@ -35,7 +35,7 @@ enum Way {
 }
 
 /// The manual's payment. `slow_work` runs under both locks, before the transaction begins.
-#[distributed_lock(key = "payment:{level:?}:{way:?}", locks = locks, once = "1h", guard = lock)]
+#[distributed_lock(key = "payment:{level:?}:{way:?}", locks = locks, once = "1h", guard = lock, detach = false)]
 async fn pay(
     locks: &LockManager,
     client: &mut Client,

@@ -70,14 +70,14 @@ async fn detached(todos: Data<Todos>, id: Path<u64>) -> impl Responder {
     Json(*id)
 }
 
-#[distributed_lock(key = "todo:{id}", locks = todos.locks, respond, once = "1h")]
+#[distributed_lock(key = "todo:{id}", locks = todos.locks, respond, once = "1h", detach = false)]
 #[post("/once_result/{id}")]
 async fn once_result(todos: Data<Todos>, id: Path<u64>) -> actix_web::Result<impl Responder> {
     todos.work(*id).await.ok_or_else(|| ErrorNotFound(""))?;
     Ok("saved")
 }
 
-#[distributed_lock(key = "todo:{id}", locks = todos.locks, respond, once = "1h")]
+#[distributed_lock(key = "todo:{id}", locks = todos.locks, respond, once = "1h", detach = false)]
 #[post("/once_opaque/{id}")]
 async fn once_opaque(todos: Data<Todos>, id: Path<u64>) -> impl Responder {
     if todos.work(*id).await.is_none() {

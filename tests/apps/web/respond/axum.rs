@@ -116,13 +116,13 @@ async fn lock_last(todos: Shared, Path(id): Path<u64>) -> Result<impl IntoRespon
     Ok("saved")
 }
 
-#[distributed_lock(key = "todo:{id}", locks = todos.locks, respond, once = "1h")]
+#[distributed_lock(key = "todo:{id}", locks = todos.locks, respond, once = "1h", detach = false)]
 async fn once_result(todos: Shared, Path(id): Path<u64>) -> Result<impl IntoResponse, StatusCode> {
     todos.work(id).await.ok_or(StatusCode::NOT_FOUND)?;
     Ok("saved")
 }
 
-#[distributed_lock(key = "todo:{id}", locks = todos.locks, respond, once = "1h")]
+#[distributed_lock(key = "todo:{id}", locks = todos.locks, respond, once = "1h", detach = false)]
 async fn once_status(todos: Shared, Path(id): Path<u64>) -> StatusCode {
     todos.work(id).await.map_or(StatusCode::BAD_GATEWAY, |_| StatusCode::OK)
 }
@@ -132,17 +132,17 @@ async fn once_opaque(todos: Shared, Path(id): Path<u64>) -> impl IntoResponse {
     todos.work(id).await.map(Json).ok_or(StatusCode::NOT_FOUND)
 }
 
-#[distributed_lock(key = "todo:{id}", locks = todos.locks, respond, once = "1h", done_if = StatusCode::is_success)]
+#[distributed_lock(key = "todo:{id}", locks = todos.locks, respond, once = "1h", done_if = StatusCode::is_success, detach = false)]
 async fn once_predicate(todos: Shared, Path(id): Path<u64>) -> StatusCode {
     todos.work(id).await.map_or(StatusCode::FORBIDDEN, |_| StatusCode::OK)
 }
 
-#[distributed_lock(key = "todo:{id}", locks = todos.locks, respond, once = "1h", replay)]
+#[distributed_lock(key = "todo:{id}", locks = todos.locks, respond, once = "1h", replay, detach = false)]
 async fn replayed(todos: Shared, Path(id): Path<u64>) -> Result<String, StatusCode> {
     Ok(todos.work(id).await.ok_or(StatusCode::NOT_FOUND)?.to_string())
 }
 
-#[distributed_lock(key = "todo:{id}", locks = todos.locks, respond, once = "1h", on_done = skip)]
+#[distributed_lock(key = "todo:{id}", locks = todos.locks, respond, once = "1h", on_done = skip, detach = false)]
 async fn skipped(todos: Shared, Path(id): Path<u64>) -> Result<(), StatusCode> {
     todos.work(id).await.ok_or(StatusCode::NOT_FOUND)?;
     Ok(())
@@ -160,7 +160,7 @@ async fn limited(todos: Shared, Path(id): Path<u64>) -> impl IntoResponse {
     respond,
     once = "1h",
     on_busy = |_| (StatusCode::LOCKED, "in progress"),
-    on_done = |_| (StatusCode::OK, "saved earlier"),
+    on_done = |_| (StatusCode::OK, "saved earlier"), detach = false,
 )]
 async fn custom(todos: Shared, Path(id): Path<u64>) -> impl IntoResponse {
     todos.work(id).await;

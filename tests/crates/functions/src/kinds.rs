@@ -11,7 +11,7 @@ use tokio::{task::yield_now, time::sleep};
 type Answer<T> = Result<T, LockError>;
 
 /// The signature does not show that the body returns a `Result`.
-#[distributed_lock(key = "hook", once = "1d", fenced, on_error = |_| Err(StatusCode::CONFLICT))]
+#[distributed_lock(key = "hook", once = "1d", fenced, on_error = |_| Err(StatusCode::CONFLICT), detach = false)]
 pub async fn hook(fails: bool) -> impl IntoResponse {
     yield_now().await;
     if fails { Err(StatusCode::BAD_GATEWAY) } else { Ok(StatusCode::OK) }
@@ -30,7 +30,7 @@ pub struct Bank;
 
 #[async_trait::async_trait]
 impl Payments for Bank {
-    #[distributed_lock(key = "charge", once = "1d", replay = "{card:?}")]
+    #[distributed_lock(key = "charge", once = "1d", replay = "{card:?}", detach = false)]
     #[distributed_lock(key = "bank", permits = 2, fenced = false)]
     async fn charge(&self, card: String, attempt: u32) -> anyhow::Result<u32> {
         anyhow::ensure!(attempt > 1, "no answer for {card}");
@@ -73,7 +73,7 @@ pub fn refund(order: u64) -> BoxFuture<'static, Option<u64>> {
 }
 
 /// The future does not borrow what its result is bound to.
-#[distributed_lock(key = "quote", once = "1d", replay = "{currency}", max_replay_bytes = 1 << 20, on_busy = skip)]
+#[distributed_lock(key = "quote", once = "1d", replay = "{currency}", max_replay_bytes = 1 << 20, on_busy = skip, detach = false)]
 pub fn quote(currency: &str, attempt: u32) -> BoxFuture<'static, Answer<Option<u32>>> {
     Box::pin(async move { Ok(Some(attempt)) })
 }
@@ -114,20 +114,20 @@ pub mod hidden_output {
     pub type BoxFuture<'a> = futures_util::future::BoxFuture<'a, Result<u8, LockError>>;
 
     /// Only the alias gives the type inside `Ok`.
-    #[distributed_lock(key = "alias", once = "1d")]
+    #[distributed_lock(key = "alias", once = "1d", detach = false)]
     pub fn parse(text: &str) -> BoxFuture<'_> {
         Box::pin(async move { Ok(text.parse().unwrap_or_default()) })
     }
 
     /// The same, under a second lock.
-    #[distributed_lock(key = "outer", once = "1d")]
+    #[distributed_lock(key = "outer", once = "1d", detach = false)]
     #[distributed_lock(key = "inner", once = "1d")]
     pub fn parse_stacked(text: &str) -> BoxFuture<'_> {
         Box::pin(async move { Ok(text.parse().unwrap_or_default()) })
     }
 
     /// Only the handler gives the type inside `Ok`.
-    #[distributed_lock(key = "opaque", once = "1d", on_error = |_| Ok(0_u8))]
+    #[distributed_lock(key = "opaque", once = "1d", on_error = |_| Ok(0_u8), detach = false)]
     pub fn fail(reason: String) -> impl Future {
         async move { Err(reason) }
     }
@@ -136,7 +136,7 @@ pub mod hidden_output {
     ///
     /// # Errors
     /// Always returns `error`.
-    #[distributed_lock(key = "outer", on_error = Err::<u8, LockError>)]
+    #[distributed_lock(key = "outer", on_error = Err::<u8, LockError>, detach = false)]
     #[distributed_lock(key = "inner", once = "1d", on_error = Err)]
     pub async fn fail_stacked(error: LockError) -> Result<impl std::fmt::Debug, LockError> {
         Err(error)

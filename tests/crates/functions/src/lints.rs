@@ -47,7 +47,7 @@ pub fn boxed(first: u64) -> Pin<Box<dyn Future<Output = Result<u64, String>> + S
 }
 
 /// Responds to lock errors.
-#[distributed_lock(key = "lints:{first}", respond, once = "1h", on_done = |_| return "done")]
+#[distributed_lock(key = "lints:{first}", respond, once = "1h", on_done = |_| return "done", detach = false)]
 pub async fn responding(first: u64) -> impl axum::response::IntoResponse {
     tokio::task::yield_now().await;
     return "saved";
