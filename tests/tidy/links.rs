@@ -9,14 +9,13 @@ use std::{
 use crate::{INDEX, manual, none, root, text};
 
 /// The pages outside the manual whose links are checked.
-const OTHER_PAGES: [&str; 9] = [
+const OTHER_PAGES: [&str; 8] = [
     "examples/README.md",
     "README.md",
     "CHANGELOG.md",
     "CONTRIBUTING.md",
     "DESIGN.md",
     "SECURITY.md",
-    "UPGRADING.md",
     "distlock-cli/README.md",
     "distlock-macros/attribute.md",
 ];
