@@ -5,7 +5,7 @@ include!(concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/support/conflicting_opti
 fn argument(option: &str) -> &str {
     match option {
         "keys" => r#"keys = ["a", "b"]"#,
-        "once" => "once = 60",
+        "once" => "once = 60, detach",
         "at_least" => "at_least = 1",
         "lock_delay" => "lock_delay = 1",
         "max_hold" => "max_hold = 60",

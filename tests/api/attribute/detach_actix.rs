@@ -140,7 +140,7 @@ async fn inner(report: oneshot::Sender<[[bool; 3]; 2]>) -> actix_web::Result<Htt
 async fn the_task_inherits_the_manager_and_the_keys_that_its_callers_still_hold() {
     on_paused_clock(async |locks, _| {
         let (report, reported) = oneshot::channel();
-        abandon(locks.lock("outer").run(inner(report))).await;
+        abandon(locks.lock("outer").lock_delay(std::time::Duration::ZERO).run(inner(report))).await;
         assert_eq!(reported.await.unwrap(), [[true, true, false], [false, true, false]]);
     })
     .await;

@@ -21,6 +21,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 use tower::ServiceExt;
 
+use super::LOCK_DELAY;
+
 #[derive(Clone)]
 struct App {
     locks: LockManager,
@@ -134,6 +136,9 @@ async fn an_order_whose_lock_is_lost_is_not_shipped() {
         let stopped = fulfil(State(app.clone()), Path(42)).await;
         assert!(matches!(stopped, Err(LockError::Lost { reason: why, .. }) if why == reason));
         assert_eq!(app.shipped.load(Ordering::SeqCst), 0);
+        if reason == LostReason::Shutdown {
+            sleep(LOCK_DELAY).await;
+        }
         locks.assert_released("order:42").await;
     }
 }
@@ -159,10 +164,11 @@ async fn without_a_store_a_request_gets_503() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_whose_client_has_gone_leaves_no_lock() {
+async fn a_request_whose_client_has_gone_leaves_no_lock_after_the_delay() {
     let locks = TestLocks::new();
     let request = request_fulfil(&locks);
     assert!(timeout(Duration::from_millis(500), request).await.is_err());
+    sleep(LOCK_DELAY).await;
     locks.assert_released("order:42").await;
     assert!(locks.held().is_empty());
 }

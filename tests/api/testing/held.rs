@@ -30,10 +30,20 @@ async fn a_release_in_the_background_is_waited_for() {
     locks.assert_released("never held").await;
 }
 
-#[tokio::test]
-async fn a_task_that_was_aborted_releases_its_key() {
+#[tokio::test(start_paused = true)]
+#[should_panic(
+    expected = "its function was cancelled, so it stays locked for the `lock_delay`, 5 s by default"
+)]
+async fn the_assertion_names_the_lock_delay_of_a_cancelled_function() {
     let locks = TestLocks::new();
-    let task = tokio::spawn(locks.manager().lock("k").run(pending::<()>()));
+    assert!(futures_util::FutureExt::now_or_never(locks.manager().lock("k").run(pending::<()>())).is_none());
+    locks.assert_released("k").await;
+}
+
+#[tokio::test]
+async fn a_task_without_a_lock_delay_that_was_aborted_releases_its_key() {
+    let locks = TestLocks::new();
+    let task = tokio::spawn(locks.manager().lock("k").lock_delay(Duration::ZERO).run(pending::<()>()));
     tokio::task::yield_now().await;
     task.abort();
     locks.assert_released("k").await;

@@ -18,6 +18,11 @@ use tokio::{
 const REASONS: [LostReason; 4] =
     [LostReason::Expired, LostReason::NotOwner, LostReason::MaxHold, LostReason::Shutdown];
 
+/// Returns how long a function's key stays locked after such a loss.
+fn delay_after(reason: LostReason) -> Duration {
+    if reason == LostReason::Shutdown { super::LOCK_DELAY } else { Duration::ZERO }
+}
+
 fn reason_of<T: std::fmt::Debug>(result: Result<T, LockError>) -> LostReason {
     match result {
         Err(LockError::Lost { reason, .. }) => reason,
@@ -34,8 +39,9 @@ async fn a_held_lock_is_lost_at_once_with_each_reason() {
         assert_eq!(locks.held(), ["k"]);
         locks.lose("k", reason);
         assert_eq!(reason_of(body.await.unwrap()), reason);
-        locks.assert_released("k").await;
         assert_eq!(started.elapsed(), Duration::ZERO);
+        locks.manager().lock("k").wait_forever().run(async {}).await.unwrap();
+        assert_eq!(started.elapsed().as_secs(), delay_after(reason).as_secs());
         assert_eq!(locks.manager().failed_releases(), 0);
     }
 }
@@ -55,6 +61,7 @@ async fn the_body_of_the_next_lock_ends_at_its_first_wait() {
         };
         assert_eq!(reason_of(locks.manager().lock("k").run(body).await), reason);
         assert_eq!(step.load(Ordering::SeqCst), 2);
+        sleep(delay_after(reason)).await;
         locks.assert_released("k").await;
     }
 }

@@ -10,3 +10,6 @@ mod kinds;
 mod loss;
 mod once;
 mod readers;
+
+/// The default `lock_delay`.
+const LOCK_DELAY: std::time::Duration = std::time::Duration::from_secs(5);

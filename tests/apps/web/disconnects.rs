@@ -1,77 +1,108 @@
-//! A client disconnects while its handler's `COMMIT` is in flight, and then retries.
+//! A client disconnects while its handler's `COMMIT` is in flight, and then retries. The `tonic_orders` example has the
+//! same tests for tonic.
 
-use std::{
-    sync::{Arc, Weak},
-    time::Duration,
+use std::{sync::Arc, time::Duration};
+
+use actix_web::{
+    HttpResponse, HttpServer, Route,
+    dev::Service,
+    middleware::{Condition, from_fn},
+    web,
 };
-
-use actix_web::{HttpResponse, HttpServer, Route, dev::Service, web};
 use axum::{
     Router,
     extract::{Path, Request, State},
+    http::StatusCode,
     middleware::{Next, from_fn_with_state},
-    response::Response,
+    response::{IntoResponse, Response},
     routing::{MethodRouter, post},
 };
-use distlock::{LockError, LockManager, distributed_lock};
-use test_support::{PostgresServer, RedisServer, eventually, in_time};
+use distlock::{DetachLayer, LockError, LockLayer, LockManager, distributed_lock, key};
+use futures_util::future::join_all;
+use test_support::{RedisServer, Shipments, Warehouse};
 use tokio::{
     io::AsyncWriteExt,
     net::{TcpListener, TcpStream},
     sync::Notify,
 };
 
-const SOON: Duration = Duration::from_secs(30);
+mod actix_recipe {
+    include!("../recipes/short/actix_detach.rs");
 
-/// A deferred trigger runs inside `COMMIT`. This one makes the first shipment wait for an advisory lock.
-const SCHEMA: &str = "
-    CREATE TABLE shipments (id bigint GENERATED ALWAYS AS IDENTITY, order_id bigint NOT NULL);
-    CREATE FUNCTION wait_for_test() RETURNS trigger LANGUAGE plpgsql AS $$
-    BEGIN
-        PERFORM pg_advisory_xact_lock(1);
-        RETURN NULL;
-    END $$;
-    CREATE CONSTRAINT TRIGGER slow_commit AFTER INSERT ON shipments INITIALLY DEFERRED
-        FOR EACH ROW WHEN (NEW.id = 1) EXECUTE FUNCTION wait_for_test();
-";
-const COMMIT_IS_BLOCKED: &str =
-    "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE query = 'COMMIT' AND wait_event = 'advisory')";
-const COMMIT_HAS_FINISHED: &str = "SELECT EXISTS (SELECT FROM shipments WHERE id = 1)";
+    pub(super) async fn middleware<B: MessageBody + 'static>(
+        request: ServiceRequest,
+        next: Next<B>,
+    ) -> actix_web::Result<ServiceResponse<B>> {
+        detach(request, next).await
+    }
+}
+
+/// The commits that the default lock delay covers, in milliseconds.
+const WITHIN_DELAY: [u64; 3] = [50, 500, 3000];
+const ALL_COMMITS: [u64; 4] = [50, 500, 3000, 8000];
 
 struct App {
     locks: LockManager,
-    /// Weak, because a worker of actix-web outlives the test, and must not keep the server running.
-    database: Weak<PostgresServer>,
+    warehouse: Warehouse,
     request_dropped: Notify,
+}
+
+impl App {
+    #[distributed_lock(key = "order:{id}", locks = self.locks)]
+    async fn method(&self, id: i64) -> Result<(), LockError> {
+        self.warehouse.ship_if_needed(id).await;
+        Ok(())
+    }
+
+    #[distributed_lock(key = "order:{id}", lock_delay = 0, locks = self.locks)]
+    async fn method_without_delay(&self, id: i64) -> Result<(), LockError> {
+        self.warehouse.ship_if_needed(id).await;
+        Ok(())
+    }
+
+    #[distributed_lock(key = "order:{id}", once = "1h", on_done = skip, detach = false, locks = self.locks)]
+    async fn method_with_once(&self, id: i64) -> Result<(), LockError> {
+        self.warehouse.ship(id).await;
+        Ok(())
+    }
+
+    async fn run(&self, id: i64) -> Result<(), LockError> {
+        self.locks.lock(key!("order:{id}")).run(self.warehouse.ship_if_needed(id)).await
+    }
 }
 
 type Shared = State<Arc<App>>;
 
-/// Ships the order unless it already has a shipment. Only a lock keeps two such transactions apart.
-async fn ship(State(app): Shared, Path(id): Path<i64>) {
-    let mut client = app.database.upgrade().unwrap().client().await;
-    let transaction = client.transaction().await.unwrap();
-    let shipments = transaction.query("SELECT id FROM shipments WHERE order_id = $1", &[&id]).await.unwrap();
-    if shipments.is_empty() {
-        transaction.execute("INSERT INTO shipments (order_id) VALUES ($1)", &[&id]).await.unwrap();
-    }
-    transaction.commit().await.unwrap();
+async fn unlocked(app: Shared, Path(id): Path<i64>) {
+    app.warehouse.ship_if_needed(id).await;
 }
 
-// A cancelled call releases its key in the background. With `wait`, the retry cannot overtake that release.
-#[distributed_lock(key = "order:{id}", wait = SOON, locks = app.locks)]
-async fn cancellable_handler(app: Shared, Path(id): Path<i64>) -> Result<(), LockError> {
-    ship(app, Path(id)).await;
+/// As in the README.
+#[distributed_lock(key = "order:{id}", ttl = 30, locks = app.locks)]
+async fn handler(app: Shared, Path(id): Path<i64>) -> Result<(), LockError> {
+    app.warehouse.ship_if_needed(id).await;
     Ok(())
 }
 
-#[distributed_lock(key = "order:{id}", wait = "1s", detach, max_hold = "5m", locks = app.locks)]
-async fn detached_handler(app: Shared, Path(id): Path<i64>) -> Result<(), LockError> {
-    ship(app, Path(id)).await;
+#[distributed_lock(key = "order:{id}", respond, locks = app.locks)]
+async fn responding(app: Shared, Path(id): Path<i64>) -> StatusCode {
+    app.warehouse.ship_if_needed(id).await;
+    StatusCode::OK
+}
+
+#[distributed_lock(key = "order:{id}", detach, max_hold = "5m", locks = app.locks)]
+async fn detached(app: Shared, Path(id): Path<i64>) -> Result<(), LockError> {
+    app.warehouse.ship_if_needed(id).await;
     Ok(())
 }
 
-#[distributed_lock(key = "order:{id}", wait = "1s", detach, max_hold = "5m", locks = app.locks)]
+#[distributed_lock(key = "order:{id}", once = "1h", on_done = skip, detach, max_hold = "5m", locks = app.locks)]
+async fn detached_once(app: Arc<App>, id: i64) -> Result<(), LockError> {
+    app.warehouse.ship(id).await;
+    Ok(())
+}
+
+#[distributed_lock(key = "order:{id}", detach, max_hold = "5m", locks = app.locks)]
 async fn detached_middleware(
     State(app): Shared,
     Path(id): Path<i64>,
@@ -81,16 +112,40 @@ async fn detached_middleware(
     Ok(next.run(request).await)
 }
 
-#[distributed_lock(key = "order:{id}", wait = SOON, respond, locks = app.locks)]
-async fn cancellable_actix_handler(app: web::Data<App>, id: web::Path<i64>) -> HttpResponse {
-    ship(State(app.into_inner()), Path(*id)).await;
+fn behind_lock_layer(app: Arc<App>) -> MethodRouter<Arc<App>> {
+    let lock = move |request: &Request| app.locks.lock(request.uri().path());
+    post(unlocked).layer(LockLayer::new(lock, |error| Ok(error.into_response())))
+}
+
+#[distributed_lock(key = "order:{id}", respond, locks = app.locks)]
+async fn actix_handler(app: web::Data<App>, id: web::Path<i64>) -> HttpResponse {
+    app.warehouse.ship_if_needed(*id).await;
     HttpResponse::Ok().finish()
 }
 
-#[distributed_lock(key = "order:{id}", wait = "1s", respond, detach, max_hold = "5m", locks = app.locks)]
+#[distributed_lock(key = "order:{id}", respond, detach, max_hold = "5m", locks = app.locks)]
 async fn detached_actix_handler(app: web::Data<App>, id: web::Path<i64>) -> HttpResponse {
-    ship(State(app.into_inner()), Path(*id)).await;
+    app.warehouse.ship_if_needed(*id).await;
     HttpResponse::Ok().finish()
+}
+
+/// Returns an axum route whose handler evaluates the expression.
+macro_rules! axum_route {
+    (|$app:ident, $id:ident| $call:expr) => {
+        |_| post(async |State($app): Shared, Path($id): Path<i64>| $call.await)
+    };
+}
+
+/// Returns an actix-web route whose handler evaluates the expression.
+macro_rules! actix_route {
+    (|$app:ident, $id:ident| $call:expr) => {
+        || {
+            web::to(async |app: web::Data<App>, id: web::Path<i64>| {
+                let ($app, $id) = (app.into_inner(), *id);
+                $call.await.map(|()| "shipped")
+            })
+        }
+    };
 }
 
 /// Lets a test wait until the server has noticed a disconnect, and has dropped the request.
@@ -107,108 +162,136 @@ async fn report_drop<F: Future>(app: Arc<App>, request: F) -> F::Output {
     request.await
 }
 
-enum Server {
+#[derive(Clone, Copy)]
+enum Form {
     Axum(fn(Arc<App>) -> MethodRouter<Arc<App>>),
     Actix(fn() -> Route),
 }
 
-impl Server {
-    fn start(&self, app: Arc<App>, listener: TcpListener) {
-        match *self {
-            Self::Axum(route) => {
-                let report = |State(app), request, next: Next| report_drop(app, next.run(request));
-                let router = Router::new()
-                    .route("/orders/{id}", route(Arc::clone(&app)))
-                    .layer(from_fn_with_state(Arc::clone(&app), report))
-                    .with_state(app);
-                tokio::spawn(async move { axum::serve(listener, router).await });
+/// Whether the whole service runs behind `DetachLayer`, or behind the manual's middleware for actix-web.
+#[derive(Clone, Copy, PartialEq)]
+enum Setup {
+    Plain,
+    Detached,
+}
+
+fn start(form: Form, setup: Setup, app: Arc<App>, listener: TcpListener) {
+    match form {
+        Form::Axum(route) => {
+            let mut router = Router::new().route("/orders/{id}", route(Arc::clone(&app)));
+            if setup == Setup::Detached {
+                router = router.layer(DetachLayer::new(app.locks.clone()));
             }
-            Self::Actix(route) => {
-                let server = HttpServer::new(move || {
-                    let app = Arc::clone(&app);
-                    actix_web::App::new()
-                        .app_data(web::Data::from(Arc::clone(&app)))
-                        .route("/orders/{id}", route())
-                        .wrap_fn(move |request, next| report_drop(Arc::clone(&app), next.call(request)))
-                });
-                let server = server.workers(1).disable_signals().listen(listener.into_std().unwrap());
-                tokio::spawn(server.unwrap().run());
-            }
+            let report = |State(app), request, next: Next| report_drop(app, next.run(request));
+            let router = router.layer(from_fn_with_state(Arc::clone(&app), report)).with_state(app);
+            tokio::spawn(async move { axum::serve(listener, router).await });
+        }
+        Form::Actix(route) => {
+            let server = HttpServer::new(move || {
+                let app = Arc::clone(&app);
+                actix_web::App::new()
+                    .app_data(web::Data::from(Arc::clone(&app)))
+                    .route("/orders/{id}", route())
+                    .wrap(Condition::new(setup == Setup::Detached, from_fn(actix_recipe::middleware)))
+                    .wrap_fn(move |request, next| report_drop(Arc::clone(&app), next.call(request)))
+            });
+            let server = server.workers(1).disable_signals().listen(listener.into_std().unwrap());
+            tokio::spawn(server.unwrap().run());
         }
     }
 }
 
-#[derive(Debug, PartialEq)]
-struct Outcome {
-    retry_during_commit: u16,
-    retry_after_commit: u16,
-    shipments: i64,
-}
-
-async fn disconnect_and_retry(server: Server) -> Outcome {
-    let redis = RedisServer::start();
-    let database = Arc::new(PostgresServer::start());
-    database.execute(SCHEMA).await;
+/// Runs each form with each commit time side by side, and checks that every order gets `expected` shipments.
+async fn assert_shipments(forms: &[(&str, Form)], setup: Setup, commits_ms: &[u64], expected: i64) {
+    let (redis, shipments) = (RedisServer::start(), Shipments::start().await);
     let locks = LockManager::connect(redis.url_with_long_timeouts()).await.unwrap();
-    let app = Arc::new(App { locks, database: Arc::downgrade(&database), request_dropped: Notify::new() });
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap();
-    server.start(Arc::clone(&app), listener);
-    let retry = async || {
-        let request = reqwest::Client::new().post(format!("http://{address}/orders/42"));
-        in_time(SOON, request.send()).await.unwrap().status().as_u16()
+    let http = reqwest::Client::new();
+    let run = async |(order, (&(name, form), &commit_ms)): (i64, (&(&str, Form), &u64))| {
+        let warehouse = shipments.warehouse();
+        let app = Arc::new(App { locks: locks.clone(), warehouse, request_dropped: Notify::new() });
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        start(form, setup, Arc::clone(&app), listener);
+        let send = async {
+            let mut client = TcpStream::connect(address).await.unwrap();
+            let request = format!("POST /orders/{order} HTTP/1.1\r\nhost: shop\r\ncontent-length: 0\r\n\r\n");
+            client.write_all(request.as_bytes()).await.unwrap();
+            client
+        };
+        let hang_up = async |client: TcpStream| {
+            if let Form::Actix(_) = form {
+                // actix-web takes an orderly close for a half-closed connection, and only drops the handler after a reset.
+                client.set_zero_linger().unwrap();
+            }
+            drop(client);
+            app.request_dropped.notified().await;
+        };
+        let retry = async || {
+            let status = http.post(format!("http://{address}/orders/{order}")).send().await.unwrap().status();
+            assert!([200, 409].contains(&status.as_u16()), "{name}: {status}");
+            status == 200
+        };
+        let commit = Duration::from_millis(commit_ms);
+        (name.to_owned(), commit, shipments.after_hang_up((order, commit), send, hang_up, retry).await)
     };
-
-    let blocker = database.client().await;
-    blocker.batch_execute("SELECT pg_advisory_lock(1)").await.unwrap();
-    let mut client = TcpStream::connect(address).await.unwrap();
-    client.write_all(b"POST /orders/42 HTTP/1.1\r\nhost: shop\r\ncontent-length: 0\r\n\r\n").await.unwrap();
-    eventually(SOON, || database.value(COMMIT_IS_BLOCKED)).await;
-
-    if let Server::Actix(_) = server {
-        // actix-web takes an orderly close for a half-closed connection, and only drops the handler after a reset.
-        client.set_zero_linger().unwrap();
-    }
-    drop(client);
-    in_time(SOON, app.request_dropped.notified()).await;
-    let retry_during_commit = retry().await;
-
-    blocker.batch_execute("SELECT pg_advisory_unlock(1)").await.unwrap();
-    eventually(SOON, || database.value(COMMIT_HAS_FINISHED)).await;
-    eventually(SOON, || async { !redis.has("lock:order:42").await }).await;
-    let retry_after_commit = retry().await;
-
-    let shipments = database.value("SELECT count(*) FROM shipments").await;
-    Outcome { retry_during_commit, retry_after_commit, shipments }
+    let cases = forms.iter().flat_map(|form| commits_ms.iter().map(move |commit| (form, commit)));
+    let results = join_all((1..).zip(cases).map(run)).await;
+    assert!(results.iter().all(|(.., shipped)| *shipped == expected), "{results:?}");
 }
 
-#[tokio::test]
-async fn without_detach_a_retry_during_the_commit_ships_twice() {
-    let outcome = disconnect_and_retry(Server::Axum(|_| post(cancellable_handler))).await;
-    assert_eq!(outcome, Outcome { retry_during_commit: 200, retry_after_commit: 200, shipments: 2 });
+#[tokio::test(flavor = "multi_thread")]
+async fn by_default_a_retry_on_axum_ships_once() {
+    let forms = [
+        ("handler", Form::Axum(|_| post(handler))),
+        ("respond", Form::Axum(|_| post(responding))),
+        ("method", Form::Axum(axum_route!(|app, id| app.method(id)))),
+        ("run", Form::Axum(axum_route!(|app, id| app.run(id)))),
+        ("LockLayer", Form::Axum(behind_lock_layer)),
+    ];
+    assert_shipments(&forms, Setup::Plain, &WITHIN_DELAY, 1).await;
 }
 
-#[tokio::test]
-async fn a_detached_handler_ships_once() {
-    let outcome = disconnect_and_retry(Server::Axum(|_| post(detached_handler))).await;
-    assert_eq!(outcome, Outcome { retry_during_commit: 409, retry_after_commit: 200, shipments: 1 });
+#[tokio::test(flavor = "multi_thread")]
+async fn by_default_a_retry_on_actix_web_ships_once() {
+    let forms = [
+        ("respond", Form::Actix(|| web::to(actix_handler))),
+        ("method", Form::Actix(actix_route!(|app, id| app.method(id)))),
+        ("run", Form::Actix(actix_route!(|app, id| app.run(id)))),
+    ];
+    assert_shipments(&forms, Setup::Plain, &WITHIN_DELAY, 1).await;
 }
 
-#[tokio::test]
-async fn a_handler_behind_a_detached_middleware_ships_once() {
-    let route = |app| post(ship).route_layer(from_fn_with_state(app, detached_middleware));
-    let outcome = disconnect_and_retry(Server::Axum(route)).await;
-    assert_eq!(outcome, Outcome { retry_during_commit: 409, retry_after_commit: 200, shipments: 1 });
+#[tokio::test(flavor = "multi_thread")]
+async fn a_detached_function_ships_once_however_slow_its_commit_is() {
+    let middleware = |app| post(unlocked).route_layer(from_fn_with_state(app, detached_middleware));
+    let forms = [
+        ("axum", Form::Axum(|_| post(detached))),
+        ("axum, once", Form::Axum(axum_route!(|app, id| detached_once(app, id)))),
+        ("axum, middleware", Form::Axum(middleware)),
+        ("actix-web", Form::Actix(|| web::to(detached_actix_handler))),
+        ("actix-web, once", Form::Actix(actix_route!(|app, id| detached_once(app, id)))),
+    ];
+    assert_shipments(&forms, Setup::Plain, &ALL_COMMITS, 1).await;
 }
 
-#[tokio::test]
-async fn without_detach_a_reset_on_actix_web_ships_twice() {
-    let outcome = disconnect_and_retry(Server::Actix(|| web::to(cancellable_actix_handler))).await;
-    assert_eq!(outcome, Outcome { retry_during_commit: 200, retry_after_commit: 200, shipments: 2 });
+#[tokio::test(flavor = "multi_thread")]
+async fn a_borrowed_method_in_a_detached_service_ships_once_however_slow_its_commit_is() {
+    let forms = [
+        ("axum", Form::Axum(axum_route!(|app, id| app.method(id)))),
+        ("axum, once", Form::Axum(axum_route!(|app, id| app.method_with_once(id)))),
+        ("axum, LockLayer", Form::Axum(behind_lock_layer)),
+        ("actix-web", Form::Actix(actix_route!(|app, id| app.method(id)))),
+        ("actix-web, once", Form::Actix(actix_route!(|app, id| app.method_with_once(id)))),
+    ];
+    assert_shipments(&forms, Setup::Detached, &ALL_COMMITS, 1).await;
 }
 
-#[tokio::test]
-async fn a_detached_actix_handler_ships_once_after_a_reset() {
-    let outcome = disconnect_and_retry(Server::Actix(|| web::to(detached_actix_handler))).await;
-    assert_eq!(outcome, Outcome { retry_during_commit: 409, retry_after_commit: 200, shipments: 1 });
+/// The control: these tests do notice a second shipment.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_commit_that_outlasts_the_lock_delay_ships_twice() {
+    let forms = [
+        ("axum", Form::Axum(axum_route!(|app, id| app.method_without_delay(id)))),
+        ("actix-web", Form::Actix(actix_route!(|app, id| app.method_without_delay(id)))),
+    ];
+    assert_shipments(&forms, Setup::Plain, &[8000], 2).await;
 }

@@ -2,6 +2,7 @@
 
 mod actix;
 mod axum;
+mod detach_layer;
 mod disconnects;
 mod examples;
 mod extractors;

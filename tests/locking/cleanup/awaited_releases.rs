@@ -139,7 +139,7 @@ async fn a_loop_of_background_releases_does_not_wait() {
 #[tokio::test(start_paused = true)]
 async fn a_release_that_the_background_option_has_not_sent_is_awaited() {
     let store = Observed::with_releases(|_, at| if at.is_zero() { Fate::Fails } else { Fate::Takes(ms(20)) });
-    let request = || store.locks.lock("k").release(Release::Background);
+    let request = || store.locks.lock("k").release(Release::Background).lock_delay(Duration::ZERO);
     // The first release fails at once, the second call is cancelled, and so is the third call's `release`.
     request().run(async {}).await.unwrap();
     timeout(ms(500), request().run(sleep(TTL))).await.unwrap_err();

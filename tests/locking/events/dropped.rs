@@ -1,9 +1,11 @@
-//! The event for a locked function that is dropped in the middle of its work.
+//! The events for a locked function or a request that is dropped in the middle of its work.
 
 use std::{future::pending, time::Duration};
 
-use distlock::{LockError, LockManager, distributed_lock};
+use axum::{Router, body::Body, extract::Request, routing::get};
+use distlock::{DetachLayer, LockError, LockManager, distributed_lock};
 use tokio::time::{sleep, timeout};
+use tower::ServiceExt;
 use tracing::Level;
 
 use super::{
@@ -31,10 +33,19 @@ async fn detached(locks: LockManager) -> Result<(), LockError> {
     Ok(())
 }
 
+#[distributed_lock(key = "no-delay", lock_delay = 0, locks = locks)]
+async fn without_delay(locks: &LockManager) -> Result<(), LockError> {
+    pending().await
+}
+
+const DROPPED: &str = "locked function was dropped before it finished";
+const DELAYED: &str = "locked function was dropped before it finished; `lock_delay` keeps its key locked, so that its writes can land";
+
+/// Returns the events for functions with a delay, and then those for functions without one.
 fn dropped_in(scenario: impl AsyncFnOnce(LockManager)) -> Vec<Record> {
     let (recorder, _guard) = Recorder::start();
     run_paused(scenario(LockManager::in_memory()));
-    recorder.events("locked function was dropped before it finished")
+    [DELAYED, DROPPED].into_iter().flat_map(|message| recorder.events(message)).collect()
 }
 
 fn keys(events: &[Record]) -> Vec<&str> {
@@ -42,12 +53,22 @@ fn keys(events: &[Record]) -> Vec<&str> {
 }
 
 #[test]
-fn a_dropped_function_is_logged_with_its_key_and_template() {
+fn a_dropped_function_is_logged_with_its_key_template_and_delay() {
     let events = dropped_in(async |locks| {
         timeout(SECOND, plain(locks, 42, pending())).await.unwrap_err();
     });
     assert_eq!(keys(&events), ["plain:42"]);
     assert_eq!((events[0].level, events[0].field("template")), (Level::INFO, "plain:{id}"));
+    // The rest of `max_hold` is shorter than the default.
+    assert_eq!(events[0].field("delay"), "4.0");
+}
+
+#[test]
+fn a_dropped_function_without_a_delay_is_logged_too() {
+    let events = dropped_in(async |locks| {
+        timeout(SECOND, without_delay(&locks)).await.unwrap_err();
+    });
+    assert_eq!(keys(&events), ["no-delay"]);
 }
 
 #[test]
@@ -86,10 +107,26 @@ fn a_function_that_returns_loses_its_lock_panics_or_never_starts_is_not_logged()
 }
 
 #[test]
-fn a_dropped_run_of_a_guard_is_not_logged() {
+fn a_dropped_run_of_a_guard_is_only_logged_if_it_has_a_delay() {
     let events = dropped_in(async |locks| {
-        let guard = locks.lock("stream").acquire().await.unwrap();
-        timeout(SECOND, guard.run(pending::<()>())).await.unwrap_err();
+        for request in [locks.lock("stream").permits(2), locks.lock("order")] {
+            let guard = request.acquire().await.unwrap();
+            timeout(SECOND, guard.run(pending::<()>())).await.unwrap_err();
+        }
     });
-    assert_eq!(keys(&events), [""; 0]);
+    assert_eq!(keys(&events), ["order"]);
+}
+
+#[test]
+fn a_request_that_exceeds_the_limit_of_its_detach_layer_is_logged() {
+    let (recorder, _guard) = Recorder::start();
+    run_paused(async {
+        let layer = DetachLayer::new(LockManager::in_memory()).handler_timeout(7 * SECOND);
+        let router = Router::new().route("/", get(pending::<()>)).layer(layer);
+        router.oneshot(Request::new(Body::empty())).await.unwrap();
+    });
+    let events =
+        recorder.events("request behind `DetachLayer` exceeded its `handler_timeout` and was cancelled");
+    let [event] = &events[..] else { panic!("{} events", events.len()) };
+    assert_eq!((event.level, event.field("timeout")), (Level::WARN, "7.0"));
 }

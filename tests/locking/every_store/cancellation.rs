@@ -1,6 +1,6 @@
-//! A dropped call does not leave its key locked.
+//! A dropped call without a lock delay does not leave its key locked.
 
-use std::{future::poll_fn, pin::pin, task::Poll};
+use std::{future::poll_fn, pin::pin, task::Poll, time::Duration};
 
 use distlock::LockManager;
 use tokio::task::yield_now;
@@ -29,12 +29,15 @@ async fn run_for<F: Future>(mut steps: usize, call: F) -> Option<F::Output> {
 
 /// Makes one kind of call, whose function awaits once.
 async fn call(locks: &LockManager, kind: &str, key: &str) {
-    let request = locks.lock(key);
+    let request = locks.lock(key).lock_delay(Duration::ZERO);
     match kind {
         "plain" => request.run(yield_now()).await.unwrap(),
         "waiting" => request.wait(TIMEOUT).run(yield_now()).await.unwrap(),
         "fenced" => request.fenced().run(yield_now()).await.unwrap(),
-        "keys" => locks.lock_all([key, &format!("{key}:second")]).run(yield_now()).await.unwrap(),
+        "keys" => {
+            let both = locks.lock_all([key, &format!("{key}:second")]);
+            both.lock_delay(Duration::ZERO).run(yield_now()).await.unwrap();
+        }
         _ => {
             let work = async {
                 yield_now().await;

@@ -130,8 +130,8 @@ async fn a_guard_that_another_thread_has_dropped_is_free_for_a_clone(store: Fixt
     }
 }
 
-on_every_store!(a_run_that_is_cancelled_in_its_body_can_be_retried_at_once);
-async fn a_run_that_is_cancelled_in_its_body_can_be_retried_at_once(store: Fixture) {
+on_every_store!(a_cancelled_run_without_a_lock_delay_can_be_retried_at_once);
+async fn a_cancelled_run_without_a_lock_delay_can_be_retried_at_once(store: Fixture) {
     let (locks, started) = (store.manager("one").await, Notify::new());
     for _ in 0..ROUNDS {
         let body = async {
@@ -139,7 +139,7 @@ async fn a_run_that_is_cancelled_in_its_body_can_be_retried_at_once(store: Fixtu
             pending::<()>().await;
         };
         tokio::select! {
-            result = locks.lock("order").run(body) => panic!("{result:?}"),
+            result = locks.lock("order").lock_delay(std::time::Duration::ZERO).run(body) => panic!("{result:?}"),
             () = started.notified() => {}
         }
     }

@@ -40,3 +40,14 @@ async fn only_the_body_is_not_send() -> Result<String, LockError> {
     tokio::task::yield_now().await;
     Ok(count.to_string())
 }
+
+#[distributed_lock(key = "k", once = "1h")]
+async fn once_without_a_choice() -> Result<(), LockError> {
+    Ok(())
+}
+
+#[distributed_lock(key = "outer")]
+#[distributed_lock(key = "inner", once = "1h")]
+async fn once_below_without_a_choice() -> Result<(), LockError> {
+    Ok(())
+}

@@ -107,13 +107,13 @@ async fn calls_for_different_keys_run_side_by_side() {
 }
 
 #[tokio::test]
-async fn a_client_that_goes_away_frees_the_key() {
+async fn a_client_that_goes_away_frees_the_key_after_the_lock_delay() {
     let (shop, manager, mut client) = serve().await;
     let call = tokio::spawn(async move { client.fulfil(call("acme")).await });
     shop.begun.acquire().await.unwrap().forget();
     call.abort();
     let is_free = async || manager.lock("tenant:acme").acquire_or_none().await.unwrap().is_some();
-    eventually(SOON, is_free).await;
+    eventually(2 * SOON, is_free).await;
 }
 
 #[tokio::test]

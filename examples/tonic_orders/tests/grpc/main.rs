@@ -12,6 +12,7 @@ use tokio::{io::AsyncBufReadExt, process::ChildStdout, task::JoinSet};
 use tonic::{Code, Status, transport::Channel};
 use tonic_types::StatusExt;
 
+mod disconnects;
 mod layer;
 
 #[path = "../../src/proto.rs"]
@@ -140,7 +141,7 @@ async fn an_order_stays_locked_after_its_client_disconnects() {
         let call = tokio::spawn(async move {
             if work == "fulfilling" { fulfil(&client, 7).await } else { refund(&client, 7).await }
         });
-        // `detach` only protects a function that has started, and Redis has the key slightly earlier.
+        // Redis has the key slightly before the method starts.
         assert_eq!(in_time(SOON, api.output.next_line()).await.unwrap().unwrap(), format!("{work} order 7"));
         call.abort();
         // A refund waits for the lock, so it would start if the disconnect released the key.

@@ -32,7 +32,7 @@ pub async fn warm_cache() -> Option<usize> {
 }
 
 /// Runs for as long as this replica holds the lock, which makes it the leader.
-#[distributed_lock(key = "leader", ttl = 10, wait = forever)]
+#[distributed_lock(key = "leader", ttl = 10, wait = forever, lock_delay = 0)]
 pub async fn lead(beats: &tokio::sync::mpsc::UnboundedSender<u8>) -> Result<Infallible, LockError> {
     loop {
         let _ = beats.send(1);

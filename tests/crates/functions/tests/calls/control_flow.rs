@@ -26,9 +26,13 @@ async fn every_way_out_of_a_body_hands_back_its_value_and_releases() {
     assert!(never.await.is_err());
     // The releases after the panic and after the drop run in the background.
     tokio::time::sleep(limit).await;
-    for key in ["question", "only-errors:5", "empty", "statement", "panics:1", "never"] {
+    for key in ["question", "only-errors:5", "empty", "statement", "panics:1"] {
         assert!(is_free(&locks, key).await, "{key}");
     }
+    // The dropped function has a lock delay.
+    assert!(!is_free(&locks, "never").await);
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert!(is_free(&locks, "never").await);
 }
 
 #[tokio::test(start_paused = true)]
