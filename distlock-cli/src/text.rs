@@ -1,9 +1,7 @@
 //! Text output: escaping of untrusted strings, durations, and tables that fit the terminal.
 
 use std::{
-    env,
     io::{self, IsTerminal},
-    sync::LazyLock,
     time::{Duration, SystemTime},
 };
 
@@ -12,60 +10,14 @@ use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 /// The narrowest column that is still useful.
 const MIN_COLUMN_WIDTH: usize = 10;
 
-/// The decorative characters, in Unicode or ASCII.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Glyphs {
-    /// Marks truncated text. Always one column wide.
-    pub(crate) ellipsis: &'static str,
-    /// Separates the bounds of a range.
-    pub(crate) dash: &'static str,
-    /// Separates two items in a status line.
-    pub(crate) dot: &'static str,
-    /// The filled and empty segments of a bar.
-    pub(crate) full: &'static str,
-    pub(crate) empty: &'static str,
-    is_ascii: bool,
-}
-
-const UNICODE: Glyphs = Glyphs {
-    ellipsis: "\u{2026}",
-    dash: "\u{2013}",
-    dot: "\u{b7}",
-    full: "\u{2501}",
-    empty: "\u{2500}",
-    is_ascii: false,
-};
-const ASCII: Glyphs = Glyphs { ellipsis: "~", dash: "-", dot: "-", full: "=", empty: "-", is_ascii: true };
-
-impl Glyphs {
-    /// Returns the glyphs for standard output: those of the locale for a terminal, and Unicode otherwise.
-    pub(crate) fn for_terminal() -> &'static Self {
-        static GLYPHS: LazyLock<&Glyphs> = LazyLock::new(|| {
-            let locale = ["LC_ALL", "LC_CTYPE", "LANG"].map(|name| env::var(name).unwrap_or_default());
-            if io::stdout().is_terminal() { Glyphs::for_locale(&locale) } else { &UNICODE }
-        });
-        *GLYPHS
-    }
-
-    /// Chooses the glyphs from the first locale variable that is set. If none is set, as in many containers,
-    /// UTF-8 is assumed.
-    fn for_locale(variables: &[String]) -> &'static Self {
-        let locale = variables.iter().find(|value| !value.is_empty()).map(|value| value.to_lowercase());
-        let is_unicode = locale.is_none_or(|locale| locale.contains("utf-8") || locale.contains("utf8"));
-        if is_unicode { &UNICODE } else { &ASCII }
-    }
-}
+/// Marks truncated text. It is one column wide.
+pub(crate) const ELLIPSIS: &str = "\u{2026}";
 
 /// Escapes the characters in an untrusted string that a terminal would interpret or could not display.
 pub(crate) fn printable(text: &str) -> String {
-    escaped(text, Glyphs::for_terminal().is_ascii)
-}
-
-fn escaped(text: &str, is_ascii: bool) -> String {
     let mut shown = String::with_capacity(text.len());
     for char in text.chars() {
-        let is_unknown = is_ascii && !char.is_ascii();
-        if is_unknown || char.is_control() || char.width() == Some(0) || is_bidirectional(char) {
+        if char.is_control() || char.width() == Some(0) || is_bidirectional(char) {
             shown.extend(char.escape_unicode());
         } else {
             shown.push(char);
@@ -121,7 +73,7 @@ pub(crate) fn truncate(text: &str, width: usize) -> String {
         shown.push(char);
     }
     if width > 0 {
-        shown.push_str(Glyphs::for_terminal().ellipsis);
+        shown.push_str(ELLIPSIS);
     }
     shown
 }
@@ -261,22 +213,8 @@ mod tests {
 
     #[test]
     fn what_a_terminal_would_obey_is_escaped() {
-        assert_eq!(escaped("order:42 \u{fc}", false), "order:42 \u{fc}");
-        assert_eq!(escaped("a\x1b[2Jb\n\u{202e}", false), "a\\u{1b}[2Jb\\u{a}\\u{202e}");
-        assert_eq!(escaped("order:42 \u{fc}", true), "order:42 \\u{fc}");
-    }
-
-    #[test]
-    fn a_locale_without_utf_8_gets_signs_of_ascii() {
-        for (variables, glyphs) in [
-            (["", "", ""], &UNICODE),
-            (["", "", "de_AT.UTF-8"], &UNICODE),
-            (["", "C.utf8", "C"], &UNICODE),
-            (["C", "", "de_AT.UTF-8"], &ASCII),
-            (["", "", "en_US.ISO-8859-1"], &ASCII),
-        ] {
-            assert_eq!(Glyphs::for_locale(&variables.map(str::to_owned)), glyphs, "{variables:?}");
-        }
+        assert_eq!(printable("order:42 \u{fc}"), "order:42 \u{fc}");
+        assert_eq!(printable("a\x1b[2Jb\n\u{202e}"), "a\\u{1b}[2Jb\\u{a}\\u{202e}");
     }
 
     #[test]
@@ -335,13 +273,12 @@ mod tests {
 
     #[test]
     fn a_text_is_cut_to_its_width() {
-        let ellipsis = Glyphs::for_terminal().ellipsis;
         assert_eq!(truncate("order:42", 8), "order:42");
-        assert_eq!(truncate("order:42", 6), format!("order{ellipsis}"));
-        assert_eq!(truncate("order:42", 1), ellipsis);
+        assert_eq!(truncate("order:42", 6), format!("order{ELLIPSIS}"));
+        assert_eq!(truncate("order:42", 1), ELLIPSIS);
         assert_eq!(truncate("order:42", 0), "");
         assert_eq!(truncate_middle("tenant:7:order:42", 17), "tenant:7:order:42");
-        assert_eq!(truncate_middle("tenant:7:order:42", 11), format!("tenan{ellipsis}er:42"));
+        assert_eq!(truncate_middle("tenant:7:order:42", 11), format!("tenan{ELLIPSIS}er:42"));
         for width in 0..30 {
             assert!(truncate_middle("\u{4e2d}\u{6587} tenant:7 \u{4e2d}\u{6587}", width).width() <= width);
         }

@@ -10,7 +10,7 @@ use unicode_width::UnicodeWidthStr;
 
 use crate::{
     holder_text::{format_age, format_label, format_lease, format_started, format_waiters},
-    text::{Glyphs, format_duration, printable, truncate, truncate_middle, wrap},
+    text::{ELLIPSIS, format_duration, printable, truncate, truncate_middle, wrap},
     watch::{Row, Subject, View},
 };
 
@@ -22,6 +22,9 @@ const LOW_HEIGHT: usize = 8;
 const LONG_KEY_WIDTH: usize = 40;
 /// The width of the lease bar.
 const BAR_WIDTH: usize = 10;
+/// The filled and empty segments of the lease bar.
+const BAR_FULL: &str = "\u{2501}";
+const BAR_EMPTY: &str = "\u{2500}";
 /// The widths of the fixed columns in the wide layout.
 const AGE_WIDTH: usize = 8;
 const LEASE_WIDTH: usize = 8;
@@ -88,10 +91,9 @@ impl Renderer {
             Subject::Records => "d shows locks, q quits",
         };
         let help = if last - self.first_row < view.matches {
-            let glyphs = Glyphs::for_terminal();
-            let shown = format!("{}{}{last} of {}", self.first_row + 1, glyphs.dash, view.matches);
+            let shown = format!("{}\u{2013}{last} of {}", self.first_row + 1, view.matches);
             let scroll = if width < NARROW_WIDTH { "" } else { "arrows scroll, " };
-            format!("{shown} {} {scroll}{keys}", glyphs.dot)
+            format!("{shown} \u{b7} {scroll}{keys}")
         } else {
             keys.to_owned()
         };
@@ -169,8 +171,7 @@ fn failure(error: &str, width: usize, height: usize) -> Vec<Line<'static>> {
     let is_truncated = text.len() > room;
     text.truncate(room);
     if let Some(last) = text.last_mut().filter(|_| is_truncated) {
-        let ellipsis = Glyphs::for_terminal().ellipsis;
-        *last = truncate(&format!("{last} {ellipsis}"), width);
+        *last = truncate(&format!("{last} {ELLIPSIS}"), width);
     }
     text.resize(room, String::new());
     let red = Style::new().fg(Color::Red);
@@ -255,13 +256,9 @@ fn bar(fraction: Option<f64>) -> [Span<'static>; 2] {
     // Counting avoids a cast from a float.
     let filled = (1_u32..=10).filter(|tenth| f64::from(*tenth) <= fraction * 10.0 + 0.5).count();
     let colour = if fraction < 0.34 { Color::Red } else { Color::Green };
-    let glyphs = Glyphs::for_terminal();
     [
-        Span::styled(glyphs.full.repeat(filled), Style::new().fg(colour)),
-        Span::styled(
-            glyphs.empty.repeat(BAR_WIDTH - filled) + "  ",
-            Style::new().add_modifier(Modifier::DIM),
-        ),
+        Span::styled(BAR_FULL.repeat(filled), Style::new().fg(colour)),
+        Span::styled(BAR_EMPTY.repeat(BAR_WIDTH - filled) + "  ", Style::new().add_modifier(Modifier::DIM)),
     ]
 }
 
@@ -330,7 +327,7 @@ mod tests {
         let whole = shown(10);
         assert!(whole.join(" ").starts_with(text), "{whole:?}");
         assert!(!whole.iter().any(|line| line.contains("holders")), "{whole:?}");
-        let truncated = format!("the server denies {}", Glyphs::for_terminal().ellipsis);
+        let truncated = format!("the server denies {ELLIPSIS}");
         assert_eq!(shown(3), ["lock store error:", &truncated, "q quits"]);
         assert!(shown(3).iter().all(|line| line.width() <= 20));
     }

@@ -67,15 +67,14 @@ async fn top_scrolls_through_all_locks_and_back_when_they_have_gone() {
 }
 
 #[tokio::test]
-async fn a_terminal_without_utf_8_gets_ascii() {
+async fn top_writes_utf_8_in_any_locale() {
     let server = RedisServer::start();
     let url = format!("{}?owner=pod-7", server.url());
     let arguments = ["run", "stra\u{df}e:42", "--", "sh", "-c", "echo ready; exec sleep 1000"];
     let _held = Running::start(&mut distlock_at(&url, &arguments)).await;
     let distlock = env!("CARGO_BIN_EXE_distlock");
     let mut screen = Screen::start("env", &["LC_ALL=C", distlock, "top"], &server.url(), 24, 100);
-    screen.wait_for(|text| text.contains("stra\\u{df}e:42") && text.contains("======")).await;
-    assert!(screen.text().is_ascii(), "{}", screen.text());
+    screen.wait_for(|text| text.contains("stra\u{df}e:42") && text.contains("\u{2501}")).await;
     screen.press("q").await;
     assert_eq!(screen.exited().await, 0);
 }
