@@ -13,8 +13,7 @@ use crate::{
 /// Fails if the write fails, for example because of a broken pipe.
 pub(crate) fn print(text: &str) -> Result<(), Failure> {
     let mut stdout = io::stdout().lock();
-    let written =
-        ensure_open().and_then(|()| stdout.write_all(text.as_bytes())).and_then(|()| stdout.flush());
+    let written = stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush());
     written.map_err(|error| Failure::io(format!("failed to write to standard output: {error}")))
 }
 
@@ -34,14 +33,4 @@ pub(crate) fn hint_if_pattern(argument: &str) {
             printable(argument)
         ));
     }
-}
-
-/// Fails if this process was started with a closed standard output.
-#[cfg_attr(not(unix), expect(clippy::unnecessary_wraps, reason = "only Unix can tell"))]
-fn ensure_open() -> io::Result<()> {
-    #[cfg(unix)]
-    if crate::closed_streams::was_output_closed() {
-        return Err(io::Error::other("the stream is closed"));
-    }
-    Ok(())
 }

@@ -27,10 +27,7 @@ use super::{
         signals::{self, Exit, Handlers},
     },
 };
-use crate::{
-    closed_streams,
-    failure::{Failure, print_stderr},
-};
+use crate::failure::{Failure, print_stderr};
 
 /// The longest pause between two rounds of SIGKILL.
 const MAX_KILL_INTERVAL: Duration = Duration::from_millis(250);
@@ -83,7 +80,6 @@ fn spawn_supervisor() -> io::Result<(Pid, Link)> {
     let supervisor_end = helper::inheritable(supervisor_end)?;
     let mut command = helper::command(helper::SUPERVISOR)?;
     command.arg(supervisor_end.as_raw_fd().to_string());
-    closed_streams::close_on_exec();
     let supervisor = Pid::from_child(&command.spawn()?);
     drop(supervisor_end);
     // This only fails if the supervisor has died, which its exit status reports.

@@ -73,11 +73,6 @@ pub(crate) async fn assert_can_unshare() {
     assert!(status.is_ok_and(|status| status.success()), "this test needs `unshare` and user namespaces");
 }
 
-/// Returns the same command with standard output closed.
-pub(crate) fn without_output(command: &Command) -> Command {
-    with_redirection(command, ">&-")
-}
-
 /// Returns the same command, wrapped in a shell that applies `redirection`.
 pub(crate) fn with_redirection(command: &Command, redirection: &str) -> Command {
     let command = command.as_std();

@@ -56,14 +56,13 @@ async fn a_command_whose_reader_has_gone_ends_as_without_distlock() {
 }
 
 #[tokio::test]
-async fn a_stream_that_is_closed_is_closed_for_the_command() {
+async fn a_closed_stream_is_dev_null_for_the_command() {
     let server = RedisServer::start();
-    for (redirection, script) in [("<&-", "exec 3<&0"), (">&-", "exec 3>&1"), ("2>&-", "exec 3>&2")] {
-        // The shell may have nowhere to print the error, so use the exit status.
-        let script = format!("({script}) || exit 7");
+    for (redirection, number) in [("<&-", 0), (">&-", 1), ("2>&-", 2)] {
+        // Otherwise the command could get one of distlock's own sockets in that place.
+        let script = format!("test -c /dev/fd/{number}");
         let command = distlock_at(&server.url(), &["run", "k", "--", "sh", "-c", &script]);
-        assert_eq!(outcome(&mut with_redirection(&command, redirection)).await.status, 7, "{redirection}");
-        assert_eq!(outcome(&mut with_redirection(&command, "")).await.status, 0, "{script}");
+        assert_eq!(outcome(&mut with_redirection(&command, redirection)).await.status, 0, "{redirection}");
     }
 }
 
