@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::Value;
-use test_support::{RedisServer, eventually};
+use test_support::{PostgresServer, RedisServer, TempDir, eventually};
 
 use crate::{
     SOON,
@@ -199,26 +199,27 @@ async fn the_flags_that_break_suggests_remove_only_the_holder_that_it_showed() {
 }
 
 #[tokio::test]
-async fn break_names_forget_before_and_after_it_deletes_a_record() {
-    let server = RedisServer::start();
-    let locks = distlock_core::LockManager::connect(server.url()).await.unwrap();
-    let outcome_of = async |arguments: &[&str]| outcome(&mut distlock_at(&server.url(), arguments)).await;
-    for confirmed in [&["break", "job", "--yes"][..], &["break", "job", "--yes", "--json"]] {
-        locks.lock("job").once(Duration::from_secs(600)).acquire().await.unwrap().release().await.unwrap();
-        let prompt = outcome_of(&["break", "job"]).await;
-        assert_eq!(prompt.status, 64);
-        assert!(
-            prompt.stderr.contains("`distlock forget`") && !prompt.stderr.contains("--yes"),
-            "{}",
-            prompt.stderr
-        );
-
-        let deleted = outcome_of(confirmed).await;
-        assert_eq!(deleted.status, 0);
-        for part in ["deleted its completion record", "`distlock forget`"] {
-            assert!(deleted.stderr.contains(part), "{}", deleted.stderr);
+async fn break_refuses_to_delete_a_completion_record_and_names_forget() {
+    let (redis, postgres, directory) = (RedisServer::start(), PostgresServer::start(), TempDir::new());
+    for url in [redis.url(), postgres.url(), directory.lock_url()] {
+        let outcome_of = async |arguments: &[&str]| outcome(&mut distlock_at(&url, arguments)).await;
+        let job = ["run", "job", "--once", "20h", "--", "echo", "ran"];
+        assert_eq!(outcome_of(&job).await.stdout, "ran\n", "{url}");
+        let record = parse(&outcome_of(&["who", "job", "--json"]).await.stdout);
+        let id = record["id"].as_str().expect("an id");
+        for (flags, status) in
+            [(&[][..], 64), (&["--yes"], 75), (&["--yes", "--json"], 75), (&["--yes", "--id", id], 75)]
+        {
+            let refused = outcome_of(&[&["break", "job"], flags].concat()).await;
+            let case = format!("{url} {flags:?}: {}", refused.stderr);
+            assert_eq!((refused.status, &*refused.stdout), (status, ""), "{case}");
+            assert!(
+                refused.stderr.contains("`distlock forget`") && !refused.stderr.contains("--yes"),
+                "{case}"
+            );
+            let repeated = outcome_of(&job).await;
+            assert_eq!((repeated.status, &*repeated.stdout), (75, ""), "{case}");
         }
-        assert_eq!(locks.inspect("job").await.unwrap(), None);
     }
 }
 

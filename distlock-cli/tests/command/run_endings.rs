@@ -252,9 +252,8 @@ async fn a_command_with_once_is_run_again_only_if_it_has_failed() {
     assert!(who.status == 1 && who.stdout.contains("completed by "), "{}", who.stdout);
     assert!(tool(&["ls", "--done"]).await.stdout.contains("\nnightly "));
     assert_eq!(tool(&["wait", "nightly", "--timeout", "100ms"]).await.status, 0);
-    assert_eq!(tool(&["break", "nightly"]).await.status, 64);
     assert_eq!(
-        tool(&["break", "nightly", "--yes"]).await.stdout,
+        tool(&["forget", "nightly"]).await.stdout,
         "removed the completion record of `nightly`; it can run again\n"
     );
     assert_eq!(once("echo again", &[]).await.stdout, "again\n");

@@ -94,6 +94,28 @@ async fn forget_deletes_the_completion_record_but_not_the_lease(store: Fixture) 
     assert!(runs(two.lock("report").once(LONG)).await);
 }
 
+on_every_store!(break_lock_refuses_a_completion_record_and_names_forget);
+async fn break_lock_refuses_a_completion_record_and_names_forget(store: Fixture) {
+    let (one, operator) = store.two_managers().await;
+    assert!(runs(one.lock("payment").once(LONG)).await);
+    let inspected = operator.inspect("payment").await.unwrap().unwrap();
+    let listed = operator.list("payment").next().await.unwrap().unwrap();
+    for record in [inspected, listed] {
+        let error = operator.break_lock(&record).await.unwrap_err();
+        assert!(error.key() == "payment" && error.to_string().contains("`forget`"), "{error:?}");
+        assert!(!runs(one.lock("payment").once(LONG)).await);
+    }
+}
+
+on_every_store!(a_break_of_a_holder_that_has_finished_meanwhile_leaves_its_record);
+async fn a_break_of_a_holder_that_has_finished_meanwhile_leaves_its_record(store: Fixture) {
+    let (one, operator) = store.two_managers().await;
+    let work = async { operator.inspect("payment").await };
+    let seen = one.lock("payment").once(LONG).run_once(work).await.unwrap().unwrap().unwrap();
+    assert!(!operator.break_lock(&seen).await.unwrap());
+    assert!(!runs(one.lock("payment").once(LONG)).await);
+}
+
 on_every_store!(work_that_finishes_after_its_key_was_deleted_is_recorded_except_on_postgres);
 async fn work_that_finishes_after_its_key_was_deleted_is_recorded_except_on_postgres(store: Fixture) {
     let (one, two) = store.two_managers().await;
