@@ -1,6 +1,6 @@
 //! `distlock ui`: a live view of the locks as a web page.
 //!
-//! [`routes`] handles requests, and [`events`] streams the views to the page.
+//! [`routes`] handles requests, and [`views`] streams the views to the page.
 
 use std::sync::Arc;
 
@@ -16,10 +16,10 @@ use crate::{
     watch::Subject,
 };
 
-mod events;
 mod routes;
+mod views;
 
-use events::Views;
+use views::Views;
 
 /// The state that the request handlers share.
 pub(super) struct Page {
@@ -48,7 +48,7 @@ pub(crate) async fn run(servers: &Servers, options: &UiOptions) -> Result<u8, Fa
     output::print(&format!("http://{address}/{fragment}\n"))?;
     let [locks, records] = [Subject::Locks, Subject::Records].map(|subject| Arc::new(Views::new(subject)));
     let [watching_locks, watching_records] = [&locks, &records].map(|views| {
-        events::watch(
+        views::watch(
             Arc::clone(views),
             manager.clone(),
             servers.name(),
