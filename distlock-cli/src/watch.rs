@@ -14,7 +14,7 @@ use crate::{
     failure::Failure,
     holder_text::{format_holder, is_done},
     locks::{Lock, Scanner, pause_after_reading},
-    text::age,
+    text::{age, printable},
 };
 
 /// The maximum number of rows in a view. The totals still include every holder.
@@ -293,9 +293,11 @@ impl Scan<'_> {
     }
 }
 
-/// Returns `true` if the holder's key or label contains `filter`, which must be lowercase.
+/// Returns `true` if the holder's key or label contains `filter`, which must be lowercase. The key matches both
+/// as it is and with its escapes.
 pub(crate) fn is_match(holder: &Holder, filter: &str) -> bool {
-    filter.is_empty() || format!("{} {}", holder.key, format_holder(holder)).to_lowercase().contains(filter)
+    let contains = |key: &str| format!("{key} {}", format_holder(holder)).to_lowercase().contains(filter);
+    filter.is_empty() || contains(&holder.key) || contains(&printable(&holder.key))
 }
 
 impl Filtered<'_> {

@@ -1,6 +1,6 @@
 //! `distlock ui`: a live view of the locks as a web page.
 //!
-//! [`routes`] handles requests, and [`views`] streams the views to the page.
+//! [`routes`] handles requests, and [`views`] keeps the views that the page polls.
 
 use std::sync::Arc;
 
@@ -24,12 +24,14 @@ use views::Views;
 /// The state that the request handlers share.
 pub(super) struct Page {
     manager: LockManager,
-    /// The token that authorises breaking locks. `None` if breaking is disabled.
-    token: Option<String>,
+    /// The secret in the printed URL.
+    token: String,
+    read_without_token: bool,
+    allow_break: bool,
     /// Whether the listener is on a loopback address. If so, the `Host` header must be a loopback host too.
     is_local: bool,
-    locks: Arc<Views>,
-    records: Arc<Views>,
+    locks: Views,
+    records: Views,
 }
 
 /// Serves the page until a shutdown signal arrives.
@@ -39,30 +41,30 @@ pub(crate) async fn run(servers: &Servers, options: &UiOptions) -> Result<u8, Fa
     let listener = TcpListener::bind(options.listen).await.map_err(failed)?;
     let address = listener.local_addr().map_err(failed)?;
     let is_local = address.ip().is_loopback();
-    if !is_local {
+    if !is_local && options.read_without_token {
         print_stderr("anyone who can reach this address can see the lock keys and their holders");
     }
-    let token = if options.allow_break { Some(random_token()?) } else { None };
-    let fragment = token.as_ref().map(|token| format!("#token={token}")).unwrap_or_default();
+    let token = random_token()?;
+    let is_token_used = options.allow_break || !options.read_without_token;
+    let fragment = if is_token_used { format!("#token={token}") } else { String::new() };
     let shutdown_signal = shutdown_signal();
     output::print(&format!("http://{address}/{fragment}\n"))?;
-    let [locks, records] = [Subject::Locks, Subject::Records].map(|subject| Arc::new(Views::new(subject)));
-    let [watching_locks, watching_records] = [&locks, &records].map(|views| {
-        views::watch(
-            Arc::clone(views),
-            manager.clone(),
-            servers.name(),
-            options.prefix.clone(),
-            options.every,
-        )
+    let page = Arc::new(Page {
+        manager,
+        token,
+        read_without_token: options.read_without_token,
+        allow_break: options.allow_break,
+        is_local,
+        locks: Views::new(Subject::Locks),
+        records: Views::new(Subject::Records),
     });
-    let page = Page { manager, token, is_local, locks, records };
+    let servers = servers.name();
     tokio::select! {
-        served = axum::serve(listener, routes::routes(page)) => {
+        served = axum::serve(listener, routes::routes(Arc::clone(&page))) => {
             served.map_err(|error| Failure::io(format!("failed to serve the page: {error}")))?;
         }
-        () = watching_locks => {}
-        () = watching_records => {}
+        () = page.locks.watch(&page.manager, &servers, options) => {}
+        () = page.records.watch(&page.manager, &servers, options) => {}
         () = shutdown_signal => {}
     }
     Ok(0)

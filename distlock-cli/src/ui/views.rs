@@ -1,96 +1,103 @@
-//! Streams views to the browser as server-sent events.
+//! Scans the store for the open pages, and keeps the latest view for each of their filters.
+//!
+//! A request never waits for a scan. A page can therefore tell a slow scan from a silent connection, and open tabs do
+//! not occupy the six connections that a browser allows to one server.
 
 use std::{
     collections::HashMap,
-    convert::Infallible,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
-use axum::response::sse::{Event, KeepAlive, Sse};
-use distlock_core::LockManager;
-use futures_util::{Stream, stream};
+use axum::body::Bytes;
+use distlock_core::{Holder, LockManager};
 use serde_json::{Value, json};
 use tokio::{
-    sync::{Notify, watch},
-    time::{sleep, timeout},
+    sync::Notify,
+    time::{Instant, timeout},
 };
 
 use crate::{
+    args::UiOptions,
+    holder_text::{format_holder, format_label, is_done},
     json::{holder, millis, unix_millis},
     locks::MAX_LISTED_HOLDERS,
+    text::printable,
     watch::{Row, Subject, View, Watcher, is_match},
 };
+
+/// How long a filter is scanned for after its last request. This exceeds the request timeout in `page.js`, so that a
+/// page on a slow connection still finds its view.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The views of one subject.
 pub(super) struct Views {
     subject: Subject,
-    /// The latest view, as JSON, for each filter that a client is using.
-    by_filter: Mutex<HashMap<String, watch::Sender<String>>>,
-    subscribed: Notify,
+    by_filter: Mutex<HashMap<String, Entry>>,
+    new_filter: Notify,
+}
+
+struct Entry {
+    requested: Instant,
+    latest: Option<Snapshot>,
+}
+
+/// A view as JSON, and the time at which its scan finished.
+#[derive(Clone)]
+pub(super) struct Snapshot {
+    pub(super) json: Bytes,
+    pub(super) scanned: Instant,
 }
 
 impl Views {
     pub(super) fn new(subject: Subject) -> Self {
-        Self { subject, by_filter: Mutex::default(), subscribed: Notify::new() }
+        Self { subject, by_filter: Mutex::default(), new_filter: Notify::new() }
     }
 
-    /// Subscribes a client to all future views for `filter`.
-    pub(super) fn stream(&self, filter: &str) -> Sse<impl Stream<Item = Result<Event, Infallible>> + use<>> {
-        let views = self.with(|views| views.entry(filter.to_lowercase()).or_default().subscribe());
-        self.subscribed.notify_waiters();
-        let stream = stream::unfold(views, |mut views| async move {
-            views.changed().await.ok()?;
-            let event = Event::default().data(&*views.borrow_and_update());
-            Some((Ok(event), views))
+    /// Returns the latest view for `filter`, or `None` until the first scan for that filter has finished.
+    pub(super) fn latest(&self, filter: &str) -> Option<Snapshot> {
+        let mut entries = self.entries();
+        let entry = entries.entry(filter.to_lowercase()).or_insert_with(|| {
+            self.new_filter.notify_one();
+            Entry { requested: Instant::now(), latest: None }
         });
-        Sse::new(stream).keep_alive(KeepAlive::default())
+        entry.requested = Instant::now();
+        entry.latest.clone()
     }
 
-    /// Returns the filters of the connected clients, and removes unused filters.
-    fn filters(&self) -> Vec<String> {
-        self.with(|views| {
-            views.retain(|_, view| view.receiver_count() > 0);
-            views.keys().cloned().collect()
-        })
-    }
-
-    fn publish(&self, filter: &str, view: String) {
-        self.with(|views| views.get(filter).map(|latest| latest.send_replace(view)));
-    }
-
-    fn with<T>(&self, change: impl FnOnce(&mut HashMap<String, watch::Sender<String>>) -> T) -> T {
-        change(&mut self.by_filter.lock().unwrap_or_else(PoisonError::into_inner))
-    }
-}
-
-/// Polls the locks or records forever, skipping the scan while no client is connected.
-pub(super) async fn watch(
-    views: Arc<Views>,
-    manager: LockManager,
-    servers: String,
-    prefix: String,
-    every: Duration,
-) {
-    let mut watcher = Watcher::new(views.subject);
-    loop {
-        let subscribed = views.subscribed.notified();
-        let filters = views.filters();
-        if !filters.is_empty() {
-            let seen = watcher.scan(&manager, &prefix, &filters).await;
-            for (filter, view) in filters.iter().zip(&seen) {
-                views.publish(filter, to_json(&servers, filter, view));
+    /// Polls the locks or records forever, skipping the scan while no page is open.
+    pub(super) async fn watch(&self, manager: &LockManager, servers: &str, options: &UiOptions) {
+        let mut watcher = Watcher::new(self.subject);
+        loop {
+            let filters: Vec<_> = self.entries().keys().cloned().collect();
+            if !filters.is_empty() {
+                let seen = watcher.scan(manager, &options.prefix, &filters).await;
+                for (filter, view) in filters.iter().zip(&seen) {
+                    let json = to_json(servers, options, filter, view).into();
+                    if let Some(entry) = self.entries().get_mut(filter) {
+                        entry.latest = Some(Snapshot { json, scanned: Instant::now() });
+                    }
+                }
             }
+            // A new page or filter does not have to wait for the end of the pause.
+            let _ = timeout(options.every + watcher.extra_pause(), self.new_filter.notified()).await;
         }
-        sleep(every).await;
-        // A new client does not have to wait for the end of a long pause.
-        let _ = timeout(watcher.extra_pause(), subscribed).await;
+    }
+
+    /// Returns the entries that a page has requested recently, and removes the others.
+    fn entries(&self) -> MutexGuard<'_, HashMap<String, Entry>> {
+        let mut entries = self.by_filter.lock().unwrap_or_else(PoisonError::into_inner);
+        entries.retain(|_, entry| entry.requested.elapsed() < IDLE_TIMEOUT);
+        entries
     }
 }
 
-fn to_json(servers: &str, filter: &str, view: &View) -> String {
+fn to_json(servers: &str, options: &UiOptions, filter: &str, view: &View) -> String {
     json!({
-        "servers": servers,
+        "servers": printable(servers),
+        "prefix": printable(&options.prefix),
+        "allow_break": options.allow_break,
+        "every_ms": millis(options.every),
         "filter": filter,
         "rows": view.rows.iter().map(|row| row_to_json(row, filter)).collect::<Vec<_>>(),
         "matches": view.matches,
@@ -99,7 +106,7 @@ fn to_json(servers: &str, filter: &str, view: &View) -> String {
         "waiters": view.waiters,
         "hand_overs_per_second": view.hand_overs_per_second,
         "longest_wait_ms": view.longest_wait.map(millis),
-        "error": view.error,
+        "error": view.error.as_deref().map(printable),
     })
     .to_string()
 }
@@ -107,7 +114,8 @@ fn to_json(servers: &str, filter: &str, view: &View) -> String {
 /// Converts a row to the JSON of its first holder, with the times of the whole row. A semaphore also gets a
 /// summary and the list of its holders. Of a large semaphore, only the first holders that match the filter are listed.
 fn row_to_json(Row { lock, ttl }: &Row, filter: &str) -> Value {
-    let mut object = holder(lock.first());
+    let mut object = holder_to_json(lock.first());
+    object["shown_key"] = printable(lock.key()).into();
     object["since_unix_ms"] = lock.oldest().since.and_then(unix_millis).into();
     object["started_unix_ms"] = lock.first().started.and_then(unix_millis).into();
     object["remaining_ms"] = lock.next_to_expire().remaining.map(millis).into();
@@ -116,7 +124,14 @@ fn row_to_json(Row { lock, ttl }: &Row, filter: &str) -> Value {
         object["summary"] = lock.format_holders().into();
         let is_small = lock.holders().len() <= MAX_LISTED_HOLDERS;
         let listed = lock.holders().iter().filter(|holder| is_small || is_match(holder, filter));
-        object["holders"] = listed.take(MAX_LISTED_HOLDERS).map(holder).collect();
+        object["holders"] = listed.take(MAX_LISTED_HOLDERS).map(holder_to_json).collect();
     }
+    object
+}
+
+/// Converts a holder to JSON, with its name as `ls` prints it.
+fn holder_to_json(one: &Holder) -> Value {
+    let mut object = holder(one);
+    object["name"] = if is_done(one) { format_label(one) } else { format_holder(one) }.into();
     object
 }

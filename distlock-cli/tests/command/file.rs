@@ -9,7 +9,7 @@ use crate::{
     SOON,
     process::{Outcome, Running, distlock_at, outcome},
     terminal::Screen,
-    ui,
+    ui::Ui,
 };
 
 pub(crate) fn url(directory: &TempDir) -> String {
@@ -78,8 +78,8 @@ async fn top_and_ui_show_the_holders() {
     let _held = hold(&directory).await;
     let mut screen = Screen::distlock(&["top"], &url(&directory), 24, 100);
     screen.wait_for(|text| text.contains("build") && text.contains("pod-7")).await;
-    let (_running, address, _) = ui::start_at(&url(&directory), &[]).await;
-    ui::view(&address, |view| view.to_string().contains("pod-7")).await;
+    let page = Ui::start(&url(&directory), &[]).await;
+    page.view(|view| view.to_string().contains("pod-7")).await;
 }
 
 #[tokio::test]

@@ -8,7 +8,7 @@ use test_support::PostgresServer;
 use crate::{
     process::{Outcome, Running, distlock_at, outcome},
     terminal::Screen,
-    ui,
+    ui::Ui,
 };
 
 /// Runs a command line whose arguments have no spaces.
@@ -90,10 +90,10 @@ async fn top_and_ui_show_the_transaction() {
     let mut screen = Screen::distlock(&["top"], &server.url(), 24, 120);
     screen.wait_for(|text| text.contains(&format!("(open transaction: backend {pid})"))).await;
 
-    let (_running, address, token) = ui::start_at(&server.url(), &["--allow-break"]).await;
-    let row = ui::first_view(&address).await["rows"][0].clone();
+    let page = Ui::start(&server.url(), &["--allow-break"]).await;
+    let row = page.first_view().await["rows"][0].clone();
     assert_eq!(row["open_transactions"][0]["backend_pid"], pid);
-    let response = ui::request_break(&address, &token, "order:42", &row["id"]).await;
+    let response = page.post("break", &row).await;
     assert_eq!(response.status(), StatusCode::CONFLICT);
     assert!(response.text().await.unwrap().contains(&format!("pg_terminate_backend({pid})")));
 }

@@ -4,7 +4,7 @@ use std::iter::repeat_with;
 
 use test_support::PostgresServer;
 
-use crate::{postgres::call, ui};
+use crate::{postgres::call, ui::Ui};
 
 /// Returns a password with `?` and `=`, which looks like a parameter if nobody encodes it.
 fn random_password(rng: &mut fastrand::Rng) -> String {
@@ -34,8 +34,8 @@ async fn who_and_ui_show_only_the_server_and_the_database() {
             let who = call(&url, "who k").await;
             let shown = who.stdout + &who.stderr;
             assert!(shown.contains(&format!("looked for `lock:k` at {name};")), "{url}: {shown}");
-            let (_running, address, _) = ui::start_at(&url, &[]).await;
-            assert_eq!(ui::first_view(&address).await["servers"], name, "{url}");
+            let page = Ui::start(&url, &[]).await;
+            assert_eq!(page.first_view().await["servers"], name, "{url}");
         }
     }
 }

@@ -12,7 +12,7 @@ use crate::{
     doctor::{check, report},
     process::{Outcome, Running, distlock, distlock_at, outcome, refusing_port},
     terminal::Screen,
-    ui,
+    ui::Ui,
 };
 
 const GRANTS: &str = "GRANT USAGE ON SCHEMA distlock TO app;
@@ -249,11 +249,11 @@ async fn top_shows_the_holder_and_the_database() {
 async fn ui_shows_the_holder_and_breaks_its_lock() {
     let server = PostgresServer::start();
     let _holder = hold(&server.url(), "30s").await;
-    let (_running, address, token) = ui::start_at(&server.url(), &["--allow-break"]).await;
-    let view = ui::first_view(&address).await;
+    let page = Ui::start(&server.url(), &["--allow-break"]).await;
+    let view = page.first_view().await;
     let row = &view["rows"][0];
     assert_eq!((&row["key"], &row["label"]), (&"order:42".into(), &"pod-7".into()), "{view}");
-    assert_eq!(ui::break_lock(&address, &token, "order:42", &row["id"]).await, StatusCode::OK);
+    assert_eq!(page.post("break", row).await.status(), StatusCode::OK);
     assert_eq!(server.value::<i64>("SELECT count(*) FROM distlock.holders").await, 0);
 }
 

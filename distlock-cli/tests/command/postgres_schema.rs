@@ -3,7 +3,7 @@
 use distlock_core::PostgresStore;
 use test_support::{PostgresServer, VERSION_1, VERSION_3};
 
-use crate::{postgres::call, terminal::Screen, ui};
+use crate::{postgres::call, terminal::Screen, ui::Ui};
 
 const ROUTINES: &str = "SELECT count(*) FROM pg_proc WHERE pronamespace = to_regnamespace('distlock')";
 
@@ -21,8 +21,8 @@ async fn without_a_schema_every_key_is_free_and_nothing_is_created() {
         let outcome = call(&url, line).await;
         assert_eq!((outcome.status, &*outcome.stdout), (status, stdout), "{line}: {}", outcome.stderr);
     }
-    let (_running, address, _) = ui::start_at(&url, &[]).await;
-    assert_eq!(ui::first_view(&address).await["rows"], serde_json::json!([]));
+    let page = Ui::start(&url, &[]).await;
+    assert_eq!(page.first_view().await["rows"], serde_json::json!([]));
     let mut screen = Screen::distlock(&["top"], &url, 24, 120);
     screen.wait_for(|text| text.contains("holders 0")).await;
     assert!(server.value::<bool>("SELECT to_regnamespace('distlock') IS NULL").await);

@@ -9,7 +9,7 @@ use crate::{
     SOON,
     process::{Outcome, Running, distlock_at, outcome},
     terminal::Screen,
-    ui,
+    ui::Ui,
 };
 
 /// Runs a command line whose arguments have no spaces.
@@ -131,8 +131,8 @@ async fn who_ls_top_and_ui_show_the_number_of_readers() {
     let mut screen = Screen::distlock(&["top"], &url, 24, 80);
     screen.wait_for(|text| text.contains("2 readers") && text.contains("holders 2   waiters 0")).await;
 
-    let (_page, address, _) = ui::start_at(&url, &[]).await;
-    let view = ui::first_view(&address).await;
+    let page = Ui::start(&url, &[]).await;
+    let view = page.first_view().await;
     assert!(view["holders"] == 2 && view["rows"][0]["readers"] == 2, "{view}");
 }
 

@@ -10,7 +10,7 @@ use crate::{
     BULK, SOON,
     process::{Running, distlock_at, outcome, outcome_within},
     terminal::Screen,
-    ui,
+    ui::Ui,
 };
 
 const RECORDS: u64 = 100_000;
@@ -69,15 +69,16 @@ async fn held_locks_are_shown_without_reading_100_000_records() {
     screen.wait_within(BULK, |text| text.contains("order:42")).await;
     assert_cheap(&server, "top").await;
 
-    let (_page, address, _) = ui::start_at(&server.url(), &[]).await;
-    let view = ui::first_view(&address).await;
+    let page = Ui::start(&server.url(), &[]).await;
+    let view = page.first_view().await;
     assert_eq!((&view["matches"], &view["rows"][0]["key"]), (&1.into(), &"order:42".into()));
     assert_cheap(&server, "ui").await;
 
     // A page that shows the records does not delay a page that shows the locks.
-    let _records = ui::get(&address, "events?show=records").await;
+    page.get("view?show=records").await;
     eventually(SOON, async || server.calls(&["getrange"]).await > 0).await;
-    assert_eq!(ui::first_view(&address).await["holders"], 1);
+    // A new filter needs a new scan.
+    assert_eq!(page.view_at("view?filter=order", |_| true).await["holders"], 1);
     assert!(server.calls(&["getrange"]).await < RECORDS);
 }
 
@@ -157,19 +158,19 @@ async fn top_switches_between_locks_and_records() {
 }
 
 #[tokio::test]
-async fn ui_streams_the_newest_records_first() {
+async fn ui_shows_the_newest_records_first() {
     let server = RedisServer::start();
     let _held = complete_and_hold(&server).await;
     server.command::<()>(&["SET", "lock:{a}\x1fd", "00000000-0001-8d2c-9d0e-0123456789ab pod-8\n"]).await;
     server
         .command::<()>(&["SET", "lock:a\x1f\x1fd", "a lock whose key looks like the name of a record"])
         .await;
-    let (_page, address, _) = ui::start_at(&server.url(), &[]).await;
+    let page = Ui::start(&server.url(), &[]).await;
     let keys = |view: &Value| {
         view["rows"].as_array().unwrap().iter().map(|row| row["key"].clone()).collect::<Vec<_>>()
     };
-    let view = ui::view_at(&address, "events?show=records", |_| true).await;
+    let view = page.view_at("view?show=records", |_| true).await;
     assert_eq!(keys(&view), ["nightly", "{a}"]);
     assert_eq!((&view["records"], &view["rows"][1]["started_unix_ms"]), (&2.into(), &1.into()));
-    assert_eq!(keys(&ui::first_view(&address).await), ["a\x1fd", "order:42"]);
+    assert_eq!(keys(&page.first_view().await), ["a\x1fd", "order:42"]);
 }

@@ -7,7 +7,7 @@ use crate::{
     BULK, SOON,
     process::{Running, distlock_at, outcome, outcome_within},
     terminal::Screen,
-    ui,
+    ui::Ui,
 };
 
 /// Holds `count` permits of a semaphore, as `pod-0`, `pod-1` and so on.
@@ -48,8 +48,8 @@ async fn a_semaphore_with_waiters_is_one_row_with_its_total() {
     assert_eq!(screen.text().matches("provider").count(), 1, "{}", screen.text());
 
     // The filter searches the label of every holder.
-    let (_page, address, _) = ui::start_at(&server.url(), &[]).await;
-    let view = ui::view_at(&address, "events?filter=pod-2", |_| true).await;
+    let page = Ui::start(&server.url(), &[]).await;
+    let view = page.view_at("view?filter=pod-2", |_| true).await;
     assert_eq!((&view["matches"], &view["rows"][0]["summary"]), (&1.into(), &summary.into()), "{view}");
     assert_eq!(view["rows"][0]["holders"][1]["label"], "pod-1");
 }
@@ -74,11 +74,12 @@ async fn a_semaphore_is_one_row_among_more_locks_than_are_buffered() {
     assert!(rows.len() == SEMAPHORES && rows.iter().all(|row| row.contains(" 2 held ")), "{rows:#?}");
     assert_eq!(table.matches("KEY").count(), 1);
 
-    // The first scan has to search for the semaphores, and the second one knows them from the first.
-    let (_page, address, _) = ui::start_at(&server.url(), &[]).await;
-    for _ in 0..2 {
-        let view = ui::view_at(&address, "events?filter=a:", |_| true).await;
-        assert_eq!(view["matches"], SEMAPHORES);
+    // The first scan has to search for the semaphores, and the second one knows them from the first. A new
+    // filter needs a new scan.
+    let page = Ui::start(&server.url(), &[]).await;
+    for (path, matches) in [("view?filter=a:", SEMAPHORES), ("view?filter=a:1", 11)] {
+        let view = page.view_at(path, |_| true).await;
+        assert_eq!(view["matches"], matches);
         assert!(view["rows"].as_array().unwrap().iter().all(|row| row["summary"] == "2 held"), "{view}");
     }
 }
@@ -116,11 +117,10 @@ async fn every_subcommand_works_on_a_large_semaphore(url: &str) {
     assert_eq!(cli(&["who", "provider", "--json"]).await.stdout.matches("\"permit\"").count(), 299);
     Screen::distlock(&["top"], url, 24, 80).wait_for(|text| text.contains("299 held")).await;
 
-    let (_page, address, _) = ui::start_at(url, &[]).await;
-    let row = ui::view_at(&address, "events", |_| true).await["rows"][0].take();
+    let page = Ui::start(url, &[]).await;
+    let row = page.view_at("view", |_| true).await["rows"][0].take();
     assert_eq!((&row["summary"], row["holders"].as_array().unwrap().len()), (&"299 held".into(), 64));
-    let found =
-        ui::view_at(&address, "events?filter=straggler", |_| true).await["rows"][0]["holders"][0].take();
+    let found = page.view_at("view?filter=straggler", |_| true).await["rows"][0]["holders"][0].take();
     assert_eq!(found["permit"], 299);
 
     futures_util::future::try_join_all(guards.into_iter().map(LockGuard::release)).await.unwrap();

@@ -6,7 +6,7 @@ use test_support::{RedisCluster, RedisServer, Watched};
 use crate::{
     process::{Running, distlock_at, outcome},
     terminal::Screen,
-    ui,
+    ui::Ui,
 };
 
 /// URL parameters that leave it to the tests' own deadline to decide that a server is too slow.
@@ -74,8 +74,8 @@ async fn assert_shown_live(url: &str, key: &str) {
     screen.wait_for(|text| text.contains(key) && text.contains("pod-7")).await;
     screen.press("q").await;
     assert_eq!(screen.exited().await, 0, "{}", screen.text());
-    let (_page, address, _) = ui::start_at(url, &["order:"]).await;
-    let view = ui::first_view(&address).await;
+    let page = Ui::start(url, &["order:"]).await;
+    let view = page.first_view().await;
     assert_eq!((&view["holders"], &view["error"]), (&1.into(), &Value::Null), "{view}");
     assert_eq!((&view["rows"][0]["key"], &view["rows"][0]["label"]), (&key.into(), &"pod-7".into()));
 }
@@ -157,13 +157,13 @@ async fn top_and_ui_follow_a_failover() {
     let (watched, url) = start_sentinels().await;
     let mut screen = Screen::distlock(&["top"], &url, 24, 100);
     screen.wait_for(|text| text.contains("holders 0")).await;
-    let (_page, address, _) = ui::start_at(&url, &[]).await;
-    ui::first_view(&address).await;
+    let page = Ui::start(&url, &[]).await;
+    page.first_view().await;
     watched.fail_over().await;
     let url = format!("{url}&owner=pod-7");
     let arguments = ["run", "order:1", "--", "sh", "-c", "echo ready; exec sleep 1000"];
     let _held = Running::start(&mut distlock_at(&url, &arguments)).await;
     screen.wait_for(|text| text.contains("order:1") && text.contains("pod-7")).await;
-    let view = ui::view(&address, |view| view["holders"] == 1).await;
+    let view = page.view(|view| view["holders"] == 1).await;
     assert_eq!(view["rows"][0]["label"], "pod-7");
 }

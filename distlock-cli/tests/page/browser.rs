@@ -25,7 +25,9 @@ pub(crate) struct Browser {
     profile: PathBuf,
 }
 
-const FLAGS: [&str; 9] = [
+const FLAGS: [&str; 10] = [
+    // With a pipe instead of a port, the browser exits when the driver is killed, as after a failed test.
+    "--remote-debugging-pipe",
     "--headless",
     "--no-sandbox",
     "--disable-gpu",
@@ -37,13 +39,18 @@ const FLAGS: [&str; 9] = [
     "--disable-sync",
 ];
 
+/// A JavaScript function that returns whether a user can see the top and the bottom of an element.
+pub(crate) const IS_VISIBLE: &str = "((element) => { \
+    const box = element.getClientRects()[0]; \
+    return Boolean(box) && [box.top + 2, box.bottom - 2] \
+        .every((y) => document.elementFromPoint(box.left + box.width / 2, y) === element); })";
+
 impl Browser {
     /// Starts a browser with an empty profile.
     pub(crate) async fn start() -> Self {
         let port = free_port();
         let driver = Command::new("chromedriver")
             .arg(format!("--port={port}"))
-            // The driver closes the browser on request, and the browser is in the driver's process group.
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
@@ -76,6 +83,16 @@ impl Browser {
         self.post("url", json!({ "url": address })).await;
     }
 
+    pub(crate) async fn reload(&self) {
+        self.post("refresh", json!({})).await;
+    }
+
+    /// Opens a new tab, and switches to it.
+    pub(crate) async fn new_tab(&self) {
+        let tab = self.post("window/new", json!({ "type": "tab" })).await;
+        self.post("window", json!({ "handle": tab["handle"] })).await;
+    }
+
     /// Evaluates a JavaScript expression.
     pub(crate) async fn eval(&self, expression: &str) -> Value {
         self.post("execute/sync", json!({ "script": format!("return ({expression});"), "args": [] })).await
@@ -89,6 +106,29 @@ impl Browser {
             assert!(Instant::now() < end, "`{expression}` did not become true; the page shows:\n{page}");
             sleep(Duration::from_millis(50)).await;
         }
+    }
+
+    /// Waits until the page shows a text in a place that is on the screen and not covered.
+    pub(crate) async fn wait_to_see(&self, text: &str) {
+        let text = json!(text);
+        self.wait_for(&format!(
+            "[...document.querySelectorAll('body *')]\
+             .filter((element) => !element.children.length && element.textContent.includes({text})).some({IS_VISIBLE})"
+        ))
+        .await;
+    }
+
+    /// Scrolls the element that matches a CSS selector to the middle of the screen, and waits until it is drawn.
+    pub(crate) async fn scroll_to(&self, selector: &str) {
+        let element = format!("document.querySelector({})", json!(selector));
+        // Rows are laid out when they come near the screen, which moves the rows after them.
+        self.wait_for(&format!(
+            "(() => {{ const before = {element}.getBoundingClientRect().top; \
+             {element}.scrollIntoView({{ block: 'center' }}); \
+             return {element}.firstChild.checkVisibility({{ contentVisibilityAuto: true }}) \
+                 && Math.abs({element}.getBoundingClientRect().top - before) < 1; }})()"
+        ))
+        .await;
     }
 
     /// Clicks the element that matches a CSS selector. The element must be visible.

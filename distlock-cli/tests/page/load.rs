@@ -3,6 +3,7 @@
 use std::{process::Stdio, time::Duration};
 
 use distlock_core::LockManager;
+use rustix::process::{Pid, Signal, kill_process};
 use test_support::{RedisServer, in_time};
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
@@ -17,28 +18,51 @@ use crate::SOON;
 pub(crate) struct Load {
     pub(crate) server: RedisServer,
     pub(crate) address: String,
-    _page: Child,
+    page: Child,
     users: JoinSet<()>,
 }
 
 impl Load {
     /// Starts a server and the page.
     pub(crate) async fn start() -> Self {
+        Self::start_with(&["--every", "200ms", "--allow-break"]).await
+    }
+
+    /// Starts a server, and the page with these arguments.
+    pub(crate) async fn start_with(arguments: &[&str]) -> Self {
         let server = RedisServer::start();
         let mut page = Command::new(env!("CARGO_BIN_EXE_distlock"))
-            .args(["ui", "--listen", "127.0.0.1:0", "--every", "200ms", "--allow-break"])
-            .env("DISTLOCK_URL", server.url())
+            .args(["ui", "--listen", "127.0.0.1:0"])
+            .args(arguments)
+            .env("DISTLOCK_URL", server.url_with_long_timeouts())
             .stdout(Stdio::piped())
             .kill_on_drop(true)
             .spawn()
             .expect("distlock starts");
         let mut lines = BufReader::new(page.stdout.take().expect("its output")).lines();
         let address = in_time(SOON, lines.next_line()).await.expect("its output").expect("its address");
-        Self { server, address, _page: page, users: JoinSet::new() }
+        Self { server, address, page, users: JoinSet::new() }
     }
 
-    async fn manager(&self, owner: &str) -> LockManager {
-        LockManager::connect(format!("{}?owner={owner}", self.server.url()))
+    /// Returns the page's address without the token.
+    pub(crate) fn bare_address(&self) -> &str {
+        self.address.split('#').next().expect("an address")
+    }
+
+    /// Sends a signal to `distlock ui`.
+    pub(crate) fn signal(&self, signal: Signal) {
+        let id = self.page.id().and_then(|id| Pid::from_raw(id.try_into().ok()?));
+        kill_process(id.expect("it is running"), signal).expect("the signal is sent");
+    }
+
+    /// Locks `order:100` to `order:199` without a TTL, which fills several screens.
+    pub(crate) async fn hold_many(&self) {
+        let set = "for i = 100, 199 do redis.call('SET', 'lock:order:' .. i, 'x') end";
+        self.server.command::<()>(&["EVAL", set, "0"]).await;
+    }
+
+    pub(crate) async fn manager(&self, owner: &str) -> LockManager {
+        LockManager::connect(format!("{}&owner={owner}", self.server.url_with_long_timeouts()))
             .await
             .expect("the server answers")
     }

@@ -1,7 +1,12 @@
 //! Tests the `distlock ui` page in a real browser, against a real server under load. `./test.sh ui` installs
 //! the browser and runs these tests.
 
+mod access;
+mod breaking;
 mod browser;
+mod connection;
+mod focus;
+mod gateway;
 mod load;
 mod looks;
 mod pictures;

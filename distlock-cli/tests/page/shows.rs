@@ -1,10 +1,8 @@
 //! The page's content and behaviour.
 
-use std::time::Duration;
+use serde_json::json;
 
-use test_support::eventually;
-
-use crate::{SOON, browser::Browser, load::Load};
+use crate::{browser::Browser, load::Load};
 
 /// Returns a JavaScript expression that selects the row of a key.
 fn row(key: &str) -> String {
@@ -59,50 +57,6 @@ async fn the_filter_hides_other_keys_and_holders() {
 }
 
 #[tokio::test]
-async fn a_lock_is_broken_after_a_confirmation_only() {
-    let mut load = Load::start().await;
-    load.hold("report:monthly", "worker-2:91").await;
-    let browser = Browser::start().await;
-    browser.open(&load.address).await;
-    browser.wait_for("document.querySelectorAll('.lock .break').length === 1").await;
-    assert_eq!(browser.eval("location.href.includes('token')").await, false, "the token leaves the address");
-    browser.click(".lock .break").await;
-    browser.wait_for("document.getElementById('confirm').open").await;
-    assert_eq!(browser.eval("document.getElementById('confirm-holder').textContent").await, "worker-2:91");
-    browser.click("#confirm button[value=no]").await;
-    browser.wait_for("!document.getElementById('confirm').open").await;
-    tokio::time::sleep(Duration::from_millis(500)).await;
-    assert!(load.server.has("lock:report:monthly").await);
-    browser.click(".lock .break").await;
-    browser.click("#confirm-yes").await;
-    // The notice stays visible while new views arrive.
-    let status = "document.getElementById('status').textContent";
-    browser.wait_for(&format!("{status} === 'broke the lock on report:monthly held by worker-2:91'")).await;
-    tokio::time::sleep(Duration::from_millis(500)).await;
-    assert_eq!(browser.eval(&format!("{status}.startsWith('broke the lock')")).await, true);
-    eventually(SOON, async || !load.server.has("lock:report:monthly").await).await;
-    browser.wait_for("document.querySelectorAll('.lock').length === 0").await;
-    browser.close().await;
-}
-
-#[tokio::test]
-async fn a_semaphore_is_one_row_and_one_of_its_permits_can_be_broken() {
-    let mut load = Load::start().await;
-    load.share("provider", 2, &["web-1:311", "web-2:298", "web-3:305"]).await;
-    let browser = Browser::start().await;
-    browser.open(&load.address).await;
-    let holder = "document.querySelector('.lock .holder')";
-    browser.wait_for(&format!("{holder}?.textContent === '2 of 2 held, 1 waiting'")).await;
-    assert_eq!(browser.eval("document.querySelectorAll('.lock').length").await, 1);
-    browser.click(".lock .break").await;
-    browser.click("#confirm-permit option:last-child").await;
-    assert_eq!(browser.eval("document.getElementById('confirm-holder').textContent").await, "web-2:298");
-    browser.click("#confirm-yes").await;
-    browser.wait_for(&format!("{holder}.title === 'web-1:311\\nweb-3:305'")).await;
-    browser.close().await;
-}
-
-#[tokio::test]
 async fn records_are_shown_on_request_without_a_lease_and_can_be_removed() {
     let mut load = Load::start().await;
     load.hold("report:monthly", "worker-2:91").await;
@@ -118,6 +72,7 @@ async fn records_are_shown_on_request_without_a_lease_and_can_be_removed() {
     let text = browser.eval("document.body.innerText").await.to_string();
     assert!(text.contains("Completed by") && !text.contains("Lease left"), "{text}");
     browser.click(".record .break").await;
+    browser.wait_to_see("will repeat the work").await;
     browser.click("#confirm-yes").await;
     browser.wait_for(&format!("{keys} === ''")).await;
     browser.click("#subject option[value=locks]").await;
@@ -136,6 +91,42 @@ async fn a_key_is_text_and_never_markup() {
     assert_eq!(browser.eval("document.querySelector('.key').textContent").await, evil);
     assert_eq!(browser.eval("document.querySelectorAll('.lock img, .lock script, .lock b').length").await, 0);
     assert_eq!(browser.eval("document.title.startsWith('distlock 127.0.0.1:')").await, true);
+    browser.close().await;
+}
+
+#[tokio::test]
+async fn invisible_and_reordering_characters_are_escaped_as_in_ls() {
+    let mut load = Load::start().await;
+    for key in ["job", "job\r", "job\u{200b}", "job\u{202e}21"] {
+        load.hold(key, "web-1:311").await;
+    }
+    let browser = Browser::start().await;
+    browser.open(&load.address).await;
+    browser.wait_for("document.querySelectorAll('.lock').length === 4").await;
+    let keys = browser.eval("[...document.querySelectorAll('.key')].map((key) => key.textContent)").await;
+    assert_eq!(keys, json!(["job", "job\\u{d}", "job\\u{200b}", "job\\u{202e}21"]));
+
+    // The filter, the dialog and the outcome use the same spelling, and the break still gets the real key.
+    browser.type_into("#filter", "job\\u{d}").await;
+    browser.wait_for("document.querySelectorAll('.lock').length === 1").await;
+    browser.click(".lock .break").await;
+    assert_eq!(browser.eval("document.getElementById('confirm-key').textContent").await, "job\\u{d}");
+    browser.click("#confirm-yes").await;
+    browser.wait_to_see("broke the lock on job\\u{d} held by").await;
+    assert_eq!((load.server.has("lock:job").await, load.server.has("lock:job\r").await), (true, false));
+    browser.close().await;
+}
+
+#[tokio::test]
+async fn a_mistyped_prefix_is_shown() {
+    let mut load = Load::start_with(&["ordr:"]).await;
+    load.hold("order:42", "web-1:311").await;
+    let browser = Browser::start().await;
+    browser.open(&load.address).await;
+    browser.wait_to_see("ordr:* at 127.0.0.1").await;
+    browser.wait_to_see("no locks are held with the prefix \"ordr:\"").await;
+    browser.click("#subject option[value=records]").await;
+    browser.wait_to_see("no completion records with the prefix \"ordr:\"").await;
     browser.close().await;
 }
 
@@ -165,7 +156,7 @@ async fn everything_comes_from_distlock() {
     browser.wait_for("document.querySelectorAll('.lock').length === 4").await;
     let elsewhere = "performance.getEntriesByType('resource').map((entry) => entry.name)\
                      .filter((name) => !name.startsWith(location.origin) && !name.startsWith('data:'))";
-    assert_eq!(browser.eval(elsewhere).await, serde_json::json!([]));
+    assert_eq!(browser.eval(elsewhere).await, json!([]));
     browser.close().await;
 }
 

@@ -1,0 +1,84 @@
+//! The page warns while it gets no views, and recovers afterwards.
+
+use std::{sync::atomic::Ordering, time::Duration};
+
+use rustix::process::Signal;
+use test_support::eventually;
+use tokio::time::sleep;
+
+use crate::{SOON, browser::Browser, gateway::Gateway, load::Load};
+
+const NO_WARNING: &str = "!document.body.innerText.includes('retrying')";
+
+#[tokio::test]
+async fn the_page_warns_while_distlock_is_stopped_and_shows_no_healthy_lease_as_expired() {
+    let load = Load::start().await;
+    // A lease so short that a countdown would reach 0 before the warning appears.
+    let renewals = async {
+        loop {
+            load.server.command::<()>(&["SET", "lock:report", "x", "PX", "2000"]).await;
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    let browser = Browser::start().await;
+    let operator = async {
+        browser.open(&load.address).await;
+        browser.wait_to_see("report").await;
+        load.signal(Signal::STOP);
+        browser.wait_to_see("no response from distlock; retrying. This list is out of date").await;
+        assert_ne!(browser.eval("document.querySelector('.left')?.textContent").await, "0ms");
+        load.signal(Signal::CONT);
+        browser.wait_for(NO_WARNING).await;
+    };
+    tokio::select! {
+        () = renewals => {}
+        () = operator => {}
+    }
+    browser.close().await;
+}
+
+#[tokio::test]
+async fn a_scrolled_phone_warns_of_a_silent_connection_and_recovers() {
+    let load = Load::start().await;
+    load.hold_many().await;
+    let gateway = Gateway::to(&load).await;
+    let browser = Browser::start().await;
+    browser.emulate(390, 844, true, false).await;
+    browser.open(&gateway.address).await;
+    browser.wait_for("document.querySelectorAll('.lock').length === 100").await;
+    browser.scroll_to("[data-key='order:150']").await;
+    gateway.upstream.let_replies_flow(false);
+    load.server.command::<()>(&["DEL", "lock:order:150"]).await;
+    browser.wait_to_see("This list is out of date").await;
+    // The pending request never gets a response, so the page has to send another one.
+    gateway.upstream.strand();
+    gateway.upstream.let_replies_flow(true);
+    browser.wait_for(&format!("document.querySelectorAll('.lock').length === 99 && {NO_WARNING}")).await;
+    browser.close().await;
+}
+
+#[tokio::test]
+async fn the_page_recovers_after_a_proxy_has_responded_with_502() {
+    let mut load = Load::start().await;
+    let gateway = Gateway::to(&load).await;
+    let browser = Browser::start().await;
+    browser.open(&gateway.address).await;
+    browser.wait_to_see("no locks are held").await;
+    gateway.fail_next.store(true, Ordering::SeqCst);
+    gateway.upstream.cut();
+    eventually(SOON, async || !gateway.fail_next.load(Ordering::SeqCst)).await;
+    load.hold("report:monthly", "worker-2:91").await;
+    browser.wait_to_see("report:monthly").await;
+    browser.wait_for(NO_WARNING).await;
+    browser.close().await;
+}
+
+#[tokio::test]
+async fn an_old_view_shows_its_age() {
+    let load = Load::start_with(&["--every", "1h"]).await;
+    let browser = Browser::start().await;
+    browser.open(&load.address).await;
+    browser.wait_to_see("no locks are held").await;
+    browser.wait_for(&format!("/updated .*s ago/.test(document.body.innerText) && {NO_WARNING}")).await;
+    browser.close().await;
+}
