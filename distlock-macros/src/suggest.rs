@@ -1,5 +1,7 @@
 //! "Did you mean" suggestions, for typos and for the option names of other lock libraries.
 
+use strsim::osa_distance;
+
 /// Maps our argument names to their equivalents in other libraries. Matching ignores case and underscores.
 const OTHER_LIBRARIES: [(&str, &str); 9] = [
     ("ttl", "expire expiry lease leasetime lockatmostfor"),
@@ -21,27 +23,8 @@ pub(crate) fn did_you_mean<'a>(written: &str, known: &[&'a str]) -> Option<&'a s
         return Some(ours);
     }
     let most = if written.len() <= 3 { 1 } else { 2 };
-    (0..=most).find_map(|edits| {
-        known.iter().find(|name| is_near(written.as_bytes(), name.as_bytes(), edits)).copied()
-    })
-}
-
-/// Returns whether the edit distance is at most `edits`, counting insertions, deletions, substitutions and
-/// adjacent swaps.
-fn is_near(a: &[u8], b: &[u8], edits: usize) -> bool {
-    match (a, b) {
-        ([], []) => true,
-        ([x, a @ ..], [y, b @ ..]) if x == y => is_near(a, b, edits),
-        _ if edits == 0 => false,
-        _ => {
-            let [rest_of_a, rest_of_b] = [a, b].map(|text| text.get(1..).unwrap_or_default());
-            let is_swapped = a.len() > 1 && b.len() > 1 && (a[0], a[1]) == (b[1], b[0]);
-            is_near(rest_of_a, b, edits - 1)
-                || is_near(a, rest_of_b, edits - 1)
-                || is_near(rest_of_a, rest_of_b, edits - 1)
-                || is_swapped && is_near(&a[2..], &b[2..], edits - 1)
-        }
-    }
+    let distances = known.iter().map(|name| (osa_distance(written, name), *name));
+    distances.filter(|(edits, _)| *edits <= most).min_by_key(|(edits, _)| *edits).map(|(_, name)| name)
 }
 
 #[cfg(test)]
@@ -76,15 +59,5 @@ mod tests {
     #[test]
     fn the_nearest_name_is_suggested() {
         assert_eq!(did_you_mean("orders", &["order_", "border", "order"]), Some("order_"));
-    }
-
-    #[test]
-    fn edits_are_counted() {
-        for (a, b, edits) in
-            [("", "abc", 3), ("abc", "abc", 0), ("kitten", "sitting", 3), ("kye", "key", 1), ("ab", "ba", 1)]
-        {
-            let is_near = |edits| is_near(a.as_bytes(), b.as_bytes(), edits);
-            assert!(is_near(edits) && (edits == 0 || !is_near(edits - 1)), "{a}, {b}");
-        }
     }
 }

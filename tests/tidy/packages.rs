@@ -14,7 +14,7 @@ const PUBLISHED: [(&str, &str); 5] = [
 ];
 
 /// The most crates that a program compiles for distlock with its default features.
-const CRATES: usize = 77;
+const CRATES: usize = 78;
 
 /// The most crates that the README's demo may compile. They take about a minute on two cores.
 const QUICKSTART_CRATES: usize = 90;

@@ -2,6 +2,8 @@
 
 use std::path::{self, PathBuf};
 
+use percent_encoding::percent_decode_str;
+
 use crate::store::{
     overrides::Overrides,
     url::{host, query, stray},
@@ -56,18 +58,7 @@ fn host_advice(path: &str) -> String {
 
 /// Percent-decodes a path. People paste paths without encoding them, so any other `%` stands for itself.
 fn decoded(path: &str) -> Result<String, String> {
-    let mut parts = path.split('%');
-    let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
-    for part in parts {
-        let digits = part.get(..2).filter(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()));
-        let (byte, rest) = match digits.and_then(|digits| u8::from_str_radix(digits, 16).ok()) {
-            Some(byte) => (byte, &part[2..]),
-            None => (b'%', part),
-        };
-        bytes.push(byte);
-        bytes.extend(rest.as_bytes());
-    }
-    String::from_utf8(bytes).ok().filter(|path| !path.contains(char::is_control)).ok_or_else(|| {
+    percent_decode_str(path).decode_utf8().ok().map(String::from).filter(|path| !path.contains(char::is_control)).ok_or_else(|| {
         "the path of the `file://` URL has a control character or invalid UTF-8 after percent-decoding; encode \
          a percent sign as `%25`"
             .to_owned()

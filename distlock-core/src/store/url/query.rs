@@ -2,6 +2,9 @@
 
 use std::{fmt::Debug, time::Duration};
 
+use percent_encoding::percent_decode_str;
+use strsim::osa_distance;
+
 use super::duration;
 use crate::store::overrides::Overrides;
 
@@ -77,11 +80,8 @@ pub(in crate::store) fn normalised(name: &str) -> String {
 pub(in crate::store) fn closest<'a>(written: &str, names: &[&'a str]) -> Option<&'a str> {
     let written = normalised(written);
     let max_edits = if written.len() <= 3 { 1 } else { 2 };
-    (0..=max_edits).find_map(|edits| {
-        let is_close =
-            |name: &&str| is_within_edit_distance(edits, written.as_bytes(), normalised(name).as_bytes());
-        names.iter().copied().find(is_close)
-    })
+    let distances = names.iter().map(|name| (osa_distance(&written, &normalised(name)), *name));
+    distances.filter(|(edits, _)| *edits <= max_edits).min_by_key(|(edits, _)| *edits).map(|(_, name)| name)
 }
 
 /// Applies a setting from the URL.
@@ -104,34 +104,9 @@ pub(in crate::store) fn set_by_url<T: PartialEq + Debug>(
     Ok(())
 }
 
-/// Returns whether the Levenshtein distance between two strings is at most `edits`.
-fn is_within_edit_distance(edits: usize, one: &[u8], other: &[u8]) -> bool {
-    let ([first, rest @ ..], [other_first, other_rest @ ..]) = (one, other) else {
-        return one.len() + other.len() <= edits;
-    };
-    if first == other_first {
-        return is_within_edit_distance(edits, rest, other_rest);
-    }
-    let edited = [(one, other_rest), (rest, other), (rest, other_rest)];
-    edits > 0 && edited.iter().any(|(one, other)| is_within_edit_distance(edits - 1, one, other))
-}
-
-/// Percent-decodes a parameter value, and treats `+` as a space.
+/// Percent-decodes a parameter value, and treats `+` as a space. A `%` without two hexadecimal digits stands for itself.
 pub(in crate::store) fn decoded(name: &str, value: &str) -> Result<String, String> {
-    let value = value.replace('+', " ");
-    let mut parts = value.split('%');
-    let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
-    for part in parts {
-        let byte = part.get(..2).and_then(|digits| u8::from_str_radix(digits, 16).ok()).ok_or_else(|| {
-            format!(
-                "URL parameter `{name}` contains `%` without two hexadecimal digits; encode a percent sign \
-                 as `%25`"
-            )
-        })?;
-        bytes.push(byte);
-        bytes.extend(&part.as_bytes()[2..]);
-    }
-    String::from_utf8(bytes).map_err(|_| {
+    percent_decode_str(&value.replace('+', " ")).decode_utf8().map(String::from).map_err(|_| {
         format!("URL parameter `{name}` is not valid UTF-8; percent-encode the UTF-8 bytes of the value")
     })
 }
@@ -141,21 +116,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn distance_counts_edits() {
-        let distance = |one: &str, other: &str| {
-            (0..9).find(|edits| is_within_edit_distance(*edits, one.as_bytes(), other.as_bytes()))
-        };
-        assert_eq!(distance("", "abc"), Some(3));
-        assert_eq!(distance("abc", "abc"), Some(0));
-        assert_eq!(distance("kitten", "sitting"), Some(3));
-        assert_eq!(distance("ab", "ba"), Some(2));
+    fn swapped_letters_count_as_one_edit() {
+        assert_eq!(closest("tlt", COMMON), Some("ttl"));
+        assert_eq!(closest("lxt", COMMON), None);
     }
 
     #[test]
     fn a_value_is_decoded_as_a_web_form_is() {
         assert_eq!(decoded("n", "a%2Fb+c%C3%A9").unwrap(), "a/b c\u{e9}");
-        for value in ["%", "%4", "%g0", "%ff"] {
-            assert!(decoded("n", value).is_err(), "{value}");
+        for value in ["%", "%4", "%g0"] {
+            assert_eq!(decoded("n", value).as_deref(), Ok(value));
         }
+        decoded("n", "%ff").unwrap_err();
     }
 }
