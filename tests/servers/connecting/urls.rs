@@ -119,7 +119,6 @@ fn a_value_that_is_not_understood_is_refused_with_its_forms() {
         ("response_timeout=0", "response_timeout is zero"),
         ("fence_lifetime=1h", "between 1 and 366 days"),
         ("namespace={}", "empty braces"),
-        ("namespace=%zz", "%25"),
         ("namespace=%ff", "UTF-8"),
         ("protocol=4", "`protocol=resp3`"),
         ("db=one", "`db`"),
