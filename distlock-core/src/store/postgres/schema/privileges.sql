@@ -1,6 +1,6 @@
 -- The new routines get the grants of `check` and `done`, whoever runs this script and whatever the default privileges
 -- are. A process refuses to connect unless its role may execute every routine of the schema. So each manager's role has
--- those two, and a missing grant would also lock out the processes of earlier versions.
+-- those two, and a missing grant would also lock out the processes that are already running.
 DO $$
 DECLARE
   routine text;
@@ -9,8 +9,7 @@ DECLARE
 BEGIN
   FOR routine, routine_name IN
     SELECT oid::pg_catalog.regprocedure::text, proname FROM pg_catalog.pg_proc
-    WHERE pronamespace = 'distlock'::pg_catalog.regnamespace
-      AND (proname ~ '_@$' OR (proname = 'run_1' AND prosrc ~ 'does not have version 1'))
+    WHERE pronamespace = 'distlock'::pg_catalog.regnamespace AND proname ~ '_@$'
   LOOP
     -- PostgreSQL makes a new routine public. The loop below restores that grant if `check` or `done` has it.
     EXECUTE 'REVOKE EXECUTE ON ROUTINE ' || routine || ' FROM PUBLIC';

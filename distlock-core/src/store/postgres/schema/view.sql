@@ -42,7 +42,7 @@ BEGIN
   -- Replacing a view waits for every transaction that has read it, and new readers wait meanwhile.
   PERFORM pg_catalog.set_config('lock_timeout', '250ms', true);
 
-  -- A migration with version 1 must stay safe to run again, so this view can never gain a column.
+  -- Users have earlier scripts in their migrations, which must stay safe to run again. So this view can never gain a column.
   --
   -- The held locks, for people: SELECT * FROM distlock.holders ORDER BY key
   CREATE OR REPLACE VIEW distlock.holders AS
