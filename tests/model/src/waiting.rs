@@ -48,7 +48,7 @@
 //! - Lost data, a broken lock, and clocks that run at different rates.
 //! - Threads: a message is checked and dated in one step. A release goes out in its waiter's runtime.
 //! - The releases of a process that polls, which do not read the queue, and leave their owners' entries in it.
-//! - Memory that is full, permits, `fair = false`, replicas, clusters, and the older version's own queue.
+//! - Memory that is full, permits, `fair = false`, replicas, clusters, and another library's own queue.
 //! - The order of arrival, apart from an owner's own questions. Only waiting times depend on it.
 //! - Chance: where callers poll, the next to get the lock is one that has waited.
 
@@ -220,7 +220,7 @@ struct Lock {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 enum Note {
     Polled,
-    OldWaiters,
+    ForeignWaiters,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]

@@ -209,7 +209,7 @@ impl Variant {
         if from.processes[self.process(caller)].sent.len() >= 2 {
             return;
         }
-        let (at, is_old) = (usize::from(caller), self.is_old(caller));
+        let (at, is_foreign) = (usize::from(caller), self.is_foreign(caller));
         let mut step = |change: &dyn Fn(&mut State)| {
             let mut state = *from;
             change(&mut state);
@@ -224,10 +224,10 @@ impl Variant {
                         change(state);
                     });
                 };
-                if is_old || self.scene == Scene::Take {
+                if is_foreign || self.scene == Scene::Take {
                     come(&|state| self.take_first(state, caller));
                 }
-                if !is_old {
+                if !is_foreign {
                     come(&|state| self.question(state, caller));
                 }
                 if may_poll {
@@ -249,7 +249,7 @@ impl Variant {
                 }
                 if may_ask {
                     step(&|state| {
-                        if is_old { self.take_first(state, caller) } else { self.question(state, caller) }
+                        if is_foreign { self.take_first(state, caller) } else { self.question(state, caller) }
                     });
                 }
                 step(&|state| self.leave(state, caller, false, None));

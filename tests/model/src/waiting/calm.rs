@@ -18,9 +18,9 @@ const LINK: Link = Link { hears: true, knows: true };
 
 impl Variant {
     /// For how many ticks a caller may wait. A lease lasts for one, and that of a process that hangs for two.
-    /// Beside an older version, the lock has to be noted as polled first.
+    /// Beside another library, the lock has to be noted as polled first.
     fn patience(&self) -> usize {
-        if self.scene == Scene::OldVersion { 5 } else { 3 }
+        if self.scene == Scene::OtherLibrary { 5 } else { 3 }
     }
 
     /// Returns a claim that does not hold from this state on. All callers come again at once.
@@ -102,7 +102,11 @@ impl Variant {
             Holds(_) => false,
         };
         if may_ask && !state.processes[self.process(caller)].hangs {
-            if self.is_old(caller) { self.take_first(state, caller) } else { self.question(state, caller) }
+            if self.is_foreign(caller) {
+                self.take_first(state, caller)
+            } else {
+                self.question(state, caller)
+            }
         }
     }
 

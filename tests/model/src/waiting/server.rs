@@ -35,7 +35,7 @@ impl Variant {
         }
     }
 
-    /// `SET NX` and `GET`, and the script of an older version, which does the same. An owner that finds its own
+    /// `SET NX` and `GET`, which is also how another library acquires. An owner that finds its own
     /// value extends its lease only if it wants a fencing token.
     fn take(&self, state: &mut State, owner: Owner) -> Says {
         if state.lock.is_none() {
@@ -47,8 +47,8 @@ impl Variant {
         if state.is_locked_by(owner) {
             return GRANTED;
         }
-        if self.is_old(owner.caller) && self.has(Rule::OldWaitersAreSeen) {
-            state.note = state.note.or(Some((Note::OldWaiters, POLLED_FOR)));
+        if self.is_foreign(owner.caller) && self.has(Rule::ForeignWaitersAreSeen) {
+            state.note = state.note.or(Some((Note::ForeignWaiters, POLLED_FOR)));
         }
         Says::Refused
     }
@@ -67,8 +67,10 @@ impl Variant {
             self.tell(&mut state, link.hears, answer(GRANTED));
             return out.push(state);
         }
-        let is_olds = state.lock.is_some_and(|lock| self.is_old(lock.owner.caller));
-        if self.has(Rule::Polled) && (is_olds || matches!(state.note, Some((Note::OldWaiters, _)))) {
+        let is_foreign_lock = state.lock.is_some_and(|lock| self.is_foreign(lock.owner.caller));
+        if self.has(Rule::Polled)
+            && (is_foreign_lock || matches!(state.note, Some((Note::ForeignWaiters, _))))
+        {
             state.note = Some((Note::Polled, POLLED_FOR));
         }
         let is_polled = matches!(state.note, Some((Note::Polled, _)));
@@ -109,7 +111,7 @@ impl Variant {
         state.lock = None;
         // Without the mark, no queue is read, unless the owner has waited in it.
         let is_alone = !lock.is_marked && !state.queue.iter().any(|entry| entry.owner == owner);
-        if self.is_old(owner.caller) || next.is_none() && is_alone {
+        if self.is_foreign(owner.caller) || next.is_none() && is_alone {
             return out.push(state);
         }
         if let Some(Question { owner, age, .. }) = next.filter(|_| is_alone && state.note.is_none()) {

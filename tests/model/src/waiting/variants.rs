@@ -50,10 +50,10 @@ pub(super) enum Rule {
     DeadArePassedOver,
     /// A release names no waiter that has asked before.
     NamesOnlyWhoHasNotAsked,
-    /// The queue is not used beside an older version.
+    /// The queue is not used beside another library.
     Polled,
-    /// Waiters of an older version leave a note.
-    OldWaitersAreSeen,
+    /// Waiters of another library leave a note.
+    ForeignWaitersAreSeen,
 }
 
 /// What the callers do besides asking and releasing.
@@ -66,8 +66,8 @@ pub(super) enum Scene {
     Keeps,
     /// The first two callers are in one process, whose releases may name the other.
     OneProcess,
-    /// The last caller has an older version, which knows nothing of the queue.
-    OldVersion,
+    /// The last caller uses another library, which knows nothing of the queue.
+    OtherLibrary,
     /// Grants have fencing tokens.
     Tokens,
 }
@@ -107,8 +107,8 @@ impl Variant {
         !self.without.contains(&rule)
     }
 
-    pub(super) fn is_old(&self, caller: u8) -> bool {
-        self.scene == Scene::OldVersion && caller == self.callers - 1
+    pub(super) fn is_foreign(&self, caller: u8) -> bool {
+        self.scene == Scene::OtherLibrary && caller == self.callers - 1
     }
 
     pub(super) fn process(&self, caller: u8) -> usize {
@@ -158,7 +158,7 @@ pub(crate) const SMALL: &[Variant] = &[
     sound("a renewal", Scene::Plain, 2, RENEWAL),
     sound("at_least, a renewal", Scene::Keeps, 2, RENEWAL),
     sound("two callers of one process", Scene::OneProcess, 2, NONE),
-    sound("an older version", Scene::OldVersion, 2, NONE),
+    sound("another library", Scene::OtherLibrary, 2, NONE),
     sound("tokens, a break", Scene::Tokens, 2, BREAK),
     Variant { without: SPARE, ..sound("tokens, without spare rules", Scene::Tokens, 2, NONE) },
     // A grant to nobody that is followed by a release makes up for repeats, unless a connection breaks.
@@ -178,12 +178,12 @@ pub(crate) const LARGE: &[Variant] = &[
     sound("at_least, a break", Scene::Keeps, 2, BREAK),
     sound("one process, a break", Scene::OneProcess, 2, BREAK),
     sound("one process that hangs, another caller", Scene::OneProcess, 3, HANG),
-    sound("an older version, two callers", Scene::OldVersion, 3, NONE),
+    sound("another library, two callers", Scene::OtherLibrary, 3, NONE),
     sound("tokens, a break, a poll", Scene::Tokens, 2, BREAK_AND_POLL),
     both_slow("both slow, a break", Scene::Plain, BREAK),
     both_slow("both slow, a process hangs", Scene::Plain, HANG),
     both_slow("both slow, at_least, a renewal", Scene::Keeps, RENEWAL),
-    both_slow("both slow, an older version, a break", Scene::OldVersion, BREAK),
+    both_slow("both slow, another library, a break", Scene::OtherLibrary, BREAK),
     both_slow("both slow, tokens, a waiter polls", Scene::Tokens, POLLS),
     both_slow("both slow, tokens, a break", Scene::Tokens, BREAK),
     Variant { without: SPARE, ..sound("without spare rules", Scene::Plain, 2, BREAK) },
@@ -269,7 +269,7 @@ pub(crate) const UNSOUND: &[Variant] = &[
     // Each waiter of a process that hangs costs a ttl.
     unsound("nobody is passed over", &[Rule::DeadArePassedOver], "served", Scene::OneProcess, 3, HANG),
     // Two new callers hand the lock to each other for ever.
-    unsound("a queue beside an older version", &[Rule::Polled], "served", Scene::OldVersion, 3, NONE),
+    unsound("a queue beside another library", &[Rule::Polled], "served", Scene::OtherLibrary, 3, NONE),
     // This is another library, which waits by `SET NX` alone, until it has had the lock for the first time.
-    unsound("nobody sees who polls", &[Rule::OldWaitersAreSeen], "served", Scene::OldVersion, 3, NONE),
+    unsound("nobody sees who polls", &[Rule::ForeignWaitersAreSeen], "served", Scene::OtherLibrary, 3, NONE),
 ];
