@@ -100,12 +100,12 @@ fn a_queue_that_the_access_rules_leave_out_is_reported_once() {
 }
 
 #[test]
-fn a_key_that_another_version_takes_is_reported_once() {
+fn a_key_that_another_library_takes_is_reported_once() {
     let (recorder, _guard) = Recorder::start();
     let server = RedisServer::start();
     run(async {
         let locks = long_timeouts::connect(server.url()).await.unwrap();
-        server.command::<()>(&["SET", "lock:k", "of an earlier version", "PX", "60000"]).await;
+        server.command::<()>(&["SET", "lock:k", "of another library", "PX", "60000"]).await;
         for _ in 0..2 {
             wait(&locks).await;
         }

@@ -1,6 +1,6 @@
 //! The released version and this one lock the same keys on one server, as they do during a deployment.
 //!
-//! `./test.sh long upgrade` runs these tests once for each released version and each of its stores.
+//! `./test.sh long upgrade` runs these tests once for each store.
 
 use std::{
     collections::BTreeSet,

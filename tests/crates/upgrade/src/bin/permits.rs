@@ -1,7 +1,7 @@
 //! Takes permits of one semaphore again and again until its input ends. For each call, it writes a line like those
 //! of `main.rs`, with the permit's number in place of the key.
 //!
-//! `./test.sh long upgrade` also builds it with each earlier version that has semaphores.
+//! `./test.sh long upgrade` also builds it with the previous release, so it can only use that API.
 
 use std::{error::Error, io::Read, time::Duration};
 

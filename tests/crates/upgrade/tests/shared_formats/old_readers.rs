@@ -1,4 +1,4 @@
-//! Read-write locks with an old version that has readers too.
+//! Read-write locks that are shared with the previous release.
 
 use crate::{DIRECTIONS, service::Service, setup::Server};
 
