@@ -18,7 +18,6 @@ mod drain;
 mod dropped_futures;
 mod endings;
 mod failed_releases;
-mod faulty_store;
 mod faulty_stores;
 mod idle_runtimes;
 mod late_acquires;

@@ -1,63 +1,37 @@
 //! A manager whose requests a test delays, fails and counts.
 
-use std::{
-    future::pending,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{ops::Deref, time::Duration};
 
-use distlock::{LockError, LockManager, StoreError, StoreErrorKind};
-use tokio::time::{Instant, sleep};
+use distlock::{LockError, LockManager, StoreErrorKind, store::Store};
 
 use super::TTL;
-use crate::altered_store::{AlteredStore, Operation, WithAllKinds};
+use crate::staged_store::{Fate, Request, StagedStore};
+
+pub(super) const UNAVAILABLE: Fate = Fate::FailsAtOnce(StoreErrorKind::Unavailable);
 
 pub(super) const fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-/// What happens to an operation on its way to the store.
-pub(super) enum Fate {
-    Passes,
-    Takes(Duration),
-    Fails,
-    Hangs,
-}
-
-/// A manager on the paused clock, and the operations that it has sent.
+/// A store with permits and readers but no wait queue, and its manager.
 pub(super) struct Observed {
     pub(super) locks: LockManager,
-    sent: Arc<Mutex<Vec<Operation>>>,
+    store: StagedStore,
 }
 
 impl Observed {
-    /// `fate` gets each operation, the name of its key, and the time since this call.
-    pub(super) fn new(fate: impl Fn(Operation, &str, Duration) -> Fate + Send + Sync + 'static) -> Self {
-        let (sent, start) = (Arc::new(Mutex::new(Vec::new())), Instant::now());
-        let log = Arc::clone(&sent);
-        let store = AlteredStore::new(move |operation, key| {
-            log.lock().unwrap().push(operation);
-            let fate = fate(operation, key.name(), start.elapsed());
-            async move {
-                match fate {
-                    Fate::Passes => {}
-                    Fate::Takes(time) => sleep(time).await,
-                    Fate::Fails => return Err(StoreError::new(StoreErrorKind::Unavailable, "an outage")),
-                    Fate::Hangs => pending().await,
-                }
-                Ok(())
-            }
-        });
-        Self { locks: LockManager::builder().store(WithAllKinds(store)).ttl(TTL).build().unwrap(), sent }
+    pub(super) fn new() -> Self {
+        let mut store = StagedStore::polling();
+        store.capabilities = store.memory.capabilities();
+        Self { locks: store.builder().ttl(TTL).build().unwrap(), store }
     }
 
-    /// Only alters the releases.
-    pub(super) fn with_releases(fate: impl Fn(&str, Duration) -> Fate + Send + Sync + 'static) -> Self {
-        Self::new(
-            move |operation, key, at| {
-                if operation == Operation::Release { fate(key, at) } else { Fate::Passes }
-            },
-        )
+    /// Gives every release this fate, unless a later rule applies.
+    #[track_caller]
+    pub(super) fn with_releases(fate: Fate) -> Self {
+        let store = Self::new();
+        store.always(Request::Release, fate);
+        store
     }
 
     pub(super) async fn drop_guard(&self, key: &str) {
@@ -66,9 +40,17 @@ impl Observed {
 
     /// Returns how many acquires and releases were sent since the last call of this method.
     pub(super) fn take_counts(&self) -> (usize, usize) {
-        let sent = std::mem::take(&mut *self.sent.lock().unwrap());
-        let count = |wanted| sent.iter().filter(|operation| **operation == wanted).count();
-        (count(Operation::Acquire), count(Operation::Release))
+        let sent = self.take_sent();
+        let count = |wanted| sent.iter().filter(|sent| sent.request == wanted).count();
+        (count(Request::Acquire), count(Request::Release))
+    }
+}
+
+impl Deref for Observed {
+    type Target = StagedStore;
+
+    fn deref(&self) -> &StagedStore {
+        &self.store
     }
 }
 

@@ -11,16 +11,16 @@ use tokio::{
 
 use super::{
     TTL,
-    observed::{Fate, Observed, busy_after, ms},
+    observed::{Observed, UNAVAILABLE, busy_after, ms},
 };
-use crate::altered_store::{AlteredStore, Operation};
+use crate::staged_store::{Fate, Request, StagedStore};
 
 /// How long a call waits for the release, according to docs/guarantees.md.
 const BOUND: Duration = Duration::from_secs(2);
 
 #[tokio::test(start_paused = true)]
 async fn a_prompt_release_is_sent_once_and_followed_by_one_attempt() {
-    let store = Observed::with_releases(|_, _| Fate::Takes(ms(20)));
+    let store = Observed::with_releases(Fate::HeldBack(ms(20)));
     store.drop_guard("k").await;
     store.take_counts();
     let start = Instant::now();
@@ -30,7 +30,8 @@ async fn a_prompt_release_is_sent_once_and_followed_by_one_attempt() {
 
 #[tokio::test(start_paused = true)]
 async fn without_an_unconfirmed_release_of_its_key_a_call_makes_one_attempt() {
-    let store = Observed::with_releases(|key, _| if key == "other" { Fate::Hangs } else { Fate::Passes });
+    let store = Observed::new();
+    store.whenever(Request::Release, |sent| sent.name() == "other", Fate::Hangs);
     store.drop_guard("other").await;
     store.drop_guard("k").await;
     sleep(ms(1)).await;
@@ -42,16 +43,16 @@ async fn without_an_unconfirmed_release_of_its_key_a_call_makes_one_attempt() {
 
 #[tokio::test(start_paused = true)]
 async fn an_acquire_with_a_slow_reply_does_not_overtake_the_release() {
-    let store =
-        AlteredStore::answers_late(|operation| if operation == Operation::Acquire { ms(50) } else { ms(0) });
-    let locks = LockManager::builder().store(store).build().unwrap();
+    let store = StagedStore::polling();
+    store.always(Request::Acquire, Fate::SlowReply(ms(50)));
+    let locks = store.manager();
     drop(locks.lock("k").acquire().await.unwrap());
     drop(locks.lock("k").acquire().await.unwrap());
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_lease_starts_after_the_wait_for_a_release() {
-    let store = Observed::with_releases(|_, _| Fate::Takes(ms(1900)));
+    let store = Observed::with_releases(Fate::HeldBack(ms(1900)));
     store.drop_guard("k").await;
     let guard = store.locks.lock("k").ttl(ms(1000)).acquire().await.unwrap();
     assert!(guard.remaining() > ms(980), "{guard:?}");
@@ -59,7 +60,7 @@ async fn the_lease_starts_after_the_wait_for_a_release() {
 
 #[tokio::test(start_paused = true)]
 async fn a_hung_release_makes_a_call_busy_after_the_bound() {
-    let store = Observed::with_releases(|_, _| Fate::Hangs);
+    let store = Observed::with_releases(Fate::Hangs);
     store.drop_guard("k").await;
     assert_eq!(busy_after(store.locks.lock("k").acquire().await), BOUND);
 }
@@ -67,11 +68,14 @@ async fn a_hung_release_makes_a_call_busy_after_the_bound() {
 #[tokio::test(start_paused = true)]
 async fn all_keys_of_a_call_share_the_bound() {
     // Each group of keys alone would fit.
-    let store = Observed::with_releases(|key, at| match key {
-        "a:00" => Fate::Takes(ms(1500).saturating_sub(at)),
-        "b" => Fate::Takes(ms(3000).saturating_sub(at)),
-        _ => Fate::Passes,
-    });
+    let store = Observed::new();
+    for (key, delay) in [("a:00", ms(1500)), ("b", ms(3000))] {
+        let arrives = Instant::now() + delay;
+        store.rule(move |sent| {
+            (sent.request == Request::Release && sent.name() == key)
+                .then(|| Fate::HeldBack(arrives.duration_since(sent.at)))
+        });
+    }
     let keys = (0..100).map(|number| format!("a:{number:02}")).chain(["b".to_owned()]);
     let request = store.locks.lock_all(keys);
     drop(request.clone().acquire().await.unwrap());
@@ -80,8 +84,8 @@ async fn all_keys_of_a_call_share_the_bound() {
 
 #[tokio::test(start_paused = true)]
 async fn max_hold_of_several_keys_starts_after_the_wait_for_a_release() {
-    let store =
-        Observed::with_releases(|key, _| if key == "a" { Fate::Takes(ms(1500)) } else { Fate::Passes });
+    let store = Observed::new();
+    store.whenever(Request::Release, |sent| sent.name() == "a", Fate::HeldBack(ms(1500)));
     store.drop_guard("a").await;
     let guard = store.locks.lock_all(["a", "b"]).max_hold(ms(1000)).acquire().await.unwrap();
     assert_eq!(guard.remaining(), ms(1000));
@@ -89,12 +93,10 @@ async fn max_hold_of_several_keys_starts_after_the_wait_for_a_release() {
 
 #[tokio::test(start_paused = true)]
 async fn a_call_waits_for_a_release_even_if_another_of_its_keys_then_fails() {
-    let store = Observed::new(|operation, key, _| match (operation, key) {
-        (Operation::Release, "slow") => Fate::Takes(ms(20)),
-        (Operation::Release, "stuck") => Fate::Hangs,
-        (Operation::Acquire, "failing") => Fate::Fails,
-        _ => Fate::Passes,
-    });
+    let store = Observed::new();
+    store.whenever(Request::Release, |sent| sent.name() == "slow", Fate::HeldBack(ms(20)));
+    store.whenever(Request::Release, |sent| sent.name() == "stuck", Fate::Hangs);
+    store.whenever(Request::Acquire, |sent| sent.name() == "failing", UNAVAILABLE);
     let _holder = store.locks.lock("held").acquire().await.unwrap();
     store.drop_guard("stuck").await;
     for other in ["failing", "held"] {
@@ -109,7 +111,7 @@ async fn a_call_waits_for_a_release_even_if_another_of_its_keys_then_fails() {
 
 #[tokio::test(start_paused = true)]
 async fn calls_with_a_wait_keep_their_deadline() {
-    let store = Observed::with_releases(|_, _| Fate::Hangs);
+    let store = Observed::with_releases(Fate::Hangs);
     store.drop_guard("k").await;
     let locks = &store.locks;
     for request in [locks.lock("k"), locks.lock_all(["k", "l"])] {
@@ -119,9 +121,10 @@ async fn calls_with_a_wait_keep_their_deadline() {
 
 #[tokio::test(start_paused = true)]
 async fn a_call_during_an_outage_fails_once_its_takeover_has_failed() {
-    let store = Observed::new(|_, _, at| if at < ms(10) { Fate::Passes } else { Fate::Fails });
+    let store = Observed::new();
     let guard = store.locks.lock("k").acquire().await.unwrap();
-    sleep(ms(10)).await;
+    store.always(Request::Release, UNAVAILABLE);
+    store.always(Request::Acquire, UNAVAILABLE);
     drop(guard);
     let start = Instant::now();
     let failed = store.locks.lock("k").acquire().await;
@@ -132,7 +135,8 @@ async fn a_call_during_an_outage_fails_once_its_takeover_has_failed() {
 #[tokio::test(start_paused = true)]
 async fn a_call_does_not_wait_for_the_keepers_backoff() {
     // The keeper retries at 2.27 s and 3.27 s.
-    let store = Observed::with_releases(|_, at| if at < ms(2550) { Fate::Fails } else { Fate::Passes });
+    let store = Observed::new();
+    store.for_the_next(ms(2550), Request::Release, UNAVAILABLE);
     store.drop_guard("k").await;
     sleep(ms(2300)).await;
     let start = Instant::now();
@@ -145,9 +149,9 @@ async fn a_call_does_not_wait_for_the_keepers_backoff() {
 
 #[tokio::test(start_paused = true)]
 async fn a_failed_takeover_ends_the_wait_of_all_calls_for_that_release() {
-    let store = Observed::with_releases(
-        |key, at| if key == "k" && at >= ms(100) { Fate::Fails } else { Fate::Hangs },
-    );
+    let store = Observed::with_releases(Fate::Hangs);
+    let takeover = Instant::now() + ms(100);
+    store.whenever(Request::Release, move |sent| sent.name() == "k" && sent.at >= takeover, UNAVAILABLE);
     store.drop_guard("k").await;
     store.drop_guard("other").await;
     sleep(ms(1)).await;
@@ -181,7 +185,7 @@ fn callers_with_a_short_timeout_get_the_expired_key_of_an_idle_or_ended_runtime(
 
 #[tokio::test(start_paused = true)]
 async fn a_call_does_not_wait_for_a_backlog_of_other_keys() {
-    let store = Observed::with_releases(|_, _| Fate::Takes(ms(50)));
+    let store = Observed::with_releases(Fate::HeldBack(ms(50)));
     let acquires = (0..10_000).map(|number| store.locks.lock(format!("order:{number}")).acquire());
     drop(try_join_all(acquires).await.unwrap());
     let start = Instant::now();
@@ -194,7 +198,8 @@ async fn a_call_does_not_wait_for_a_backlog_of_other_keys() {
 
 #[tokio::test(start_paused = true)]
 async fn a_crowd_of_calls_repeats_a_release_once_and_has_one_winner() {
-    let store = Observed::with_releases(|_, at| if at.is_zero() { Fate::Hangs } else { Fate::Takes(ms(50)) });
+    let store = Observed::with_releases(Fate::HeldBack(ms(50)));
+    store.for_the_next(ms(1), Request::Release, Fate::Hangs);
     store.drop_guard("k").await;
     let guards = join_all((0..500).map(|_| store.locks.lock("k").acquire_or_none())).await;
     assert_eq!(guards.iter().filter(|guard| guard.as_ref().unwrap().is_some()).count(), 1);
@@ -203,7 +208,8 @@ async fn a_crowd_of_calls_repeats_a_release_once_and_has_one_winner() {
 
 #[tokio::test(start_paused = true)]
 async fn a_call_that_is_cancelled_while_it_sends_the_release_does_not_block_the_next() {
-    let store = Observed::with_releases(|_, at| if at < ms(500) { Fate::Hangs } else { Fate::Passes });
+    let store = Observed::new();
+    store.for_the_next(ms(500), Request::Release, Fate::Hangs);
     store.drop_guard("k").await;
     timeout(ms(500), store.locks.lock("k").acquire()).await.unwrap_err();
     let start = Instant::now();
@@ -213,7 +219,7 @@ async fn a_call_that_is_cancelled_while_it_sends_the_release_does_not_block_the_
 
 #[tokio::test(start_paused = true)]
 async fn the_attempt_after_the_wait_does_not_overtake_a_local_waiter() {
-    let store = Observed::with_releases(|_, _| Fate::Takes(ms(50)));
+    let store = Observed::with_releases(Fate::HeldBack(ms(50)));
     store.drop_guard("k").await;
     let waiter = async {
         sleep(ms(49)).await;
@@ -241,10 +247,8 @@ async fn a_lease_that_a_dropped_guard_has_handed_over_locally_is_not_released() 
 
 #[tokio::test(start_paused = true)]
 async fn a_cancelled_or_failed_release_counts_as_a_dropped_guard() {
-    let store = Observed::with_releases(|key, at| match key {
-        "failed" if at < ms(100) => Fate::Fails,
-        _ => Fate::Takes(ms(50)),
-    });
+    let store = Observed::with_releases(Fate::HeldBack(ms(50)));
+    store.for_the_next(ms(100), Request::Release, UNAVAILABLE);
     let acquire = |key| store.locks.lock(key).acquire();
     acquire("failed").await.unwrap().release().await.unwrap_err();
     let _failed = acquire("failed").await.unwrap();
@@ -254,7 +258,7 @@ async fn a_cancelled_or_failed_release_counts_as_a_dropped_guard() {
 
 #[tokio::test(start_paused = true)]
 async fn a_drain_ends_the_wait_for_a_release() {
-    let store = Observed::with_releases(|_, _| Fate::Hangs);
+    let store = Observed::with_releases(Fate::Hangs);
     store.drop_guard("k").await;
     let (call, locks) = (tokio::spawn(store.locks.lock("k").acquire()), store.locks.clone());
     sleep(ms(250)).await;
@@ -267,7 +271,7 @@ async fn a_drain_ends_the_wait_for_a_release() {
 
 #[tokio::test(start_paused = true)]
 async fn a_nested_call_still_waits_for_a_release_during_a_drain() {
-    let store = Observed::with_releases(|_, _| Fate::Takes(ms(50)));
+    let store = Observed::with_releases(Fate::HeldBack(ms(50)));
     let (outer, locks) = (store.locks.lock("outer").acquire().await.unwrap(), store.locks.clone());
     tokio::spawn(async move { locks.drain(BOUND).await });
     sleep(ms(1)).await;

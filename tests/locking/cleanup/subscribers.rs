@@ -13,9 +13,10 @@ use tracing::{Dispatch, Event, Metadata, Subscriber, span, subscriber::set_defau
 
 use super::{
     SOON,
-    faulty_store::Fault,
+    observed::UNAVAILABLE,
     panics::{SECOND, is_free, manager},
 };
+use crate::staged_store::Request;
 
 /// Panics at each event of distlock.
 struct Panics;
@@ -55,9 +56,9 @@ fn a_subscriber_that_panics_costs_no_lock() {
         let guard = locks.lock("k").acquire().await.unwrap();
         let waiter = tokio::spawn(locks.lock("k").wait(SECOND * 60).acquire());
         // Renewals fail for less than the lease lasts, which is an event each.
-        store.set_fault(Some(Fault::Unavailable));
+        store.always(Request::Renew, UNAVAILABLE);
         sleep(SECOND * 2).await;
-        store.set_fault(None);
+        store.recover();
         sleep(SECOND * 20).await;
         guard.release().await.unwrap();
         waiter.await.unwrap().unwrap().release().await.unwrap();

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use distlock::{LockError, LockManager, LostReason, StoreError, StoreErrorKind, TermEnd};
+use distlock::{LockError, LockManager, LostReason, StoreErrorKind, TermEnd};
 use test_support::in_time;
 use tokio::{
     runtime::Builder,
@@ -18,7 +18,7 @@ use tokio::{
 };
 
 use super::A_DAY;
-use crate::altered_store::AlteredStore;
+use crate::staged_store::{Fate, StagedStore};
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -188,25 +188,11 @@ async fn a_conflicting_setting_is_reported_with_the_name_of_the_method() {
     assert!(error.to_string().contains("`election` cannot be combined with `renew(false)`"), "{error}");
 }
 
-/// A store that fails with the given kind of error while one is set.
-#[derive(Clone, Default)]
-struct Fault(Arc<Mutex<Option<StoreErrorKind>>>);
-
-impl Fault {
-    fn manager(&self) -> LockManager {
-        let fault = self.clone();
-        let store = AlteredStore::new(move |_, _| {
-            let kind = *fault.0.lock().unwrap();
-            async move { kind.map_or(Ok(()), |kind| Err(StoreError::new(kind, "as the test wants"))) }
-        });
-        LockManager::builder().store(store).build().unwrap()
-    }
-
-    async fn last(&self, kind: StoreErrorKind, time: Duration) {
-        *self.0.lock().unwrap() = Some(kind);
-        sleep(time).await;
-        *self.0.lock().unwrap() = None;
-    }
+/// Fails every request for this time.
+async fn outage(store: &StagedStore, kind: StoreErrorKind, time: Duration) {
+    store.rule(move |_| Some(Fate::FailsAtOnce(kind)));
+    sleep(time).await;
+    store.recover();
 }
 
 fn spawn_candidate(locks: &LockManager) -> JoinHandle<LockError> {
@@ -223,27 +209,27 @@ fn spawn_candidate(locks: &LockManager) -> JoinHandle<LockError> {
 
 #[tokio::test(start_paused = true)]
 async fn an_accepted_candidate_outlasts_short_refusals_but_not_a_long_one() {
-    let fault = Fault::default();
-    let locks = fault.manager();
+    let store = StagedStore::polling();
+    let locks = store.manager();
     let candidate = spawn_candidate(&locks);
     for _ in 0..3 {
         sleep(MINUTE).await;
         assert!(locks.inspect("scheduler").await.unwrap().is_some());
-        fault.last(StoreErrorKind::Refused, MINUTE * 4).await;
+        outage(&store, StoreErrorKind::Refused, MINUTE * 4).await;
     }
     // Time spent in another outage does not count.
-    fault.last(StoreErrorKind::Unreachable, MINUTE * 10).await;
-    fault.last(StoreErrorKind::Refused, MINUTE * 4).await;
+    outage(&store, StoreErrorKind::Unreachable, MINUTE * 10).await;
+    outage(&store, StoreErrorKind::Refused, MINUTE * 4).await;
     assert!(!candidate.is_finished());
-    fault.last(StoreErrorKind::Refused, MINUTE * 2).await;
+    outage(&store, StoreErrorKind::Refused, MINUTE * 2).await;
     let error = in_time(SECOND, candidate).await.unwrap();
     assert!(matches!(&error, LockError::Store { source, .. } if source.kind() == StoreErrorKind::Refused));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_candidate_that_was_never_accepted_fails_at_the_first_refusal() {
-    let fault = Fault::default();
-    let candidate = spawn_candidate(&fault.manager());
-    fault.last(StoreErrorKind::Refused, SECOND / 100).await;
+    let store = StagedStore::polling();
+    let candidate = spawn_candidate(&store.manager());
+    outage(&store, StoreErrorKind::Refused, SECOND / 100).await;
     assert!(candidate.is_finished());
 }

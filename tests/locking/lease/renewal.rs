@@ -1,21 +1,14 @@
 //! A lease is renewed for as long as its body runs, and no longer.
 
-use std::{
-    future::ready,
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicU32, Ordering},
-    },
-    time::Duration,
-};
+use std::time::Duration;
 
-use distlock::{LockError, LockManager, LostReason, StoreError, StoreErrorKind};
+use distlock::{LockError, LockManager, LostReason, StoreErrorKind};
 use test_support::{Proxy, RedisServer, eventually, in_time};
 use tokio::time::Instant;
 
 use super::{A_DAY, SOON, lost};
-use crate::altered_store::{AlteredStore, Operation};
 use crate::long_timeouts;
+use crate::staged_store::{Fate, Request, StagedStore};
 
 /// Returns how often the server has renewed a lease.
 async fn renewals(server: &RedisServer) -> u64 {
@@ -117,28 +110,18 @@ async fn a_lease_without_renewal_ends_with_its_validity() {
 
 #[tokio::test(start_paused = true)]
 async fn failed_renewals_are_repeated_until_the_validity_ends() {
-    for hangs in [true, false] {
-        let asked = Arc::<AtomicU32>::default();
-        let count = Arc::clone(&asked);
-        let store = AlteredStore::new(move |operation, _| {
-            let is_renewal = operation == Operation::Renew;
-            count.fetch_add(u32::from(is_renewal), Ordering::SeqCst);
-            async move {
-                if is_renewal && hangs {
-                    std::future::pending::<()>().await;
-                }
-                if is_renewal { Err(StoreError::new(StoreErrorKind::Unavailable, "not now")) } else { Ok(()) }
-            }
-        });
-        let locks = LockManager::builder().store(store).build().unwrap();
+    for fate in [Fate::Hangs, Fate::FailsAtOnce(StoreErrorKind::Unavailable)] {
+        let store = StagedStore::polling();
+        store.always(Request::Renew, fate);
+        let locks = store.manager();
         let start = Instant::now();
         let body = locks.lock("job").ttl(Duration::from_secs(10)).run(std::future::pending());
         assert_eq!(lost(A_DAY, body).await, LostReason::Expired);
         assert_eq!(start.elapsed(), Duration::from_millis(9_898));
-        let asked_in_time = asked.load(Ordering::SeqCst);
+        let asked_in_time = store.sent(Request::Renew).len();
         assert!((2..50).contains(&asked_in_time), "{asked_in_time} renewals");
         tokio::time::sleep(Duration::from_secs(60)).await;
-        assert_eq!(asked.load(Ordering::SeqCst), asked_in_time, "a lost lease is not renewed");
+        assert_eq!(store.sent(Request::Renew).len(), asked_in_time, "a lost lease is not renewed");
     }
 }
 
@@ -160,15 +143,8 @@ async fn a_manual_renewal_starts_the_ttl_anew() {
 async fn renewals_of_leases_acquired_in_one_instant_are_spread() {
     const LEASES: usize = 1000;
     const BINS: usize = 10;
-    let renewals = Arc::<Mutex<Vec<Instant>>>::default();
-    let noted = Arc::clone(&renewals);
-    let store = AlteredStore::new(move |operation, _| {
-        if operation == Operation::Renew {
-            noted.lock().unwrap().push(Instant::now());
-        }
-        ready(Ok(()))
-    });
-    let locks = LockManager::builder().store(store).build().unwrap();
+    let store = StagedStore::polling();
+    let locks = store.manager();
     let (ttl, start) = (Duration::from_secs(30), Instant::now());
     let mut guards = Vec::new();
     for number in 0..LEASES {
@@ -177,11 +153,12 @@ async fn renewals_of_leases_acquired_in_one_instant_are_spread() {
     assert_eq!(start.elapsed(), Duration::ZERO);
     for third in 1..=3_u32 {
         tokio::time::sleep_until(start + ttl / 3 * third + Duration::from_millis(5)).await;
-        let sent = std::mem::take(&mut *renewals.lock().unwrap());
+        let mut sent = store.take_sent();
+        sent.retain(|sent| sent.request == Request::Renew);
         assert_eq!(sent.len(), LEASES, "each lease once in third {third} of its ttl");
         let mut bins = [0; BINS + 1];
-        for at in sent {
-            let since = (at - start).saturating_sub(ttl / 3 * (third - 1)).as_millis();
+        for renewal in sent {
+            let since = (renewal.at - start).saturating_sub(ttl / 3 * (third - 1)).as_millis();
             bins[usize::try_from(since).unwrap() * BINS / 10_000] += 1;
         }
         assert!(bins.iter().all(|bin| *bin <= 2 * LEASES / BINS), "in third {third}: {bins:?}");
@@ -191,8 +168,9 @@ async fn renewals_of_leases_acquired_in_one_instant_are_spread() {
 /// A server that is far away answers each renewal late.
 #[tokio::test(start_paused = true)]
 async fn renewals_do_not_wait_for_each_others_answers() {
-    let takes = |operation| Duration::from_millis(if operation == Operation::Renew { 100 } else { 0 });
-    let locks = LockManager::builder().store(AlteredStore::answers_late(takes)).build().unwrap();
+    let store = StagedStore::polling();
+    store.always(Request::Renew, Fate::SlowReply(Duration::from_millis(100)));
+    let locks = store.manager();
     let (ttl, mut guards) = (Duration::from_secs(3), Vec::new());
     for number in 0..100 {
         guards.push(locks.lock(number.to_string()).ttl(ttl).acquire().await.unwrap());

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use distlock::{LockError, LockManager, StoreError, StoreErrorKind, distributed_lock};
+use distlock::{LockError, LockManager, StoreErrorKind, distributed_lock};
 use fastrand::Rng;
 use test_support::{RedisServer, eventually, in_time};
 use tokio::{
@@ -18,7 +18,7 @@ use tokio::{
 };
 
 use super::{SECOND, SOON, manager};
-use crate::altered_store::{AlteredStore, Operation};
+use crate::staged_store::{Fate, Request, StagedStore};
 
 type Accounts = Arc<[AtomicI64; 4]>;
 
@@ -102,18 +102,18 @@ async fn random_lists_exclude_each_other_and_all_come_to_their_end() {
     const KEYS: [&str; 5] = ["a", "b", "c", "d", "e"];
     for seed in 0..30 {
         let chance = Arc::new(Mutex::new(Rng::with_seed(seed)));
-        let faults = Arc::clone(&chance);
-        let store = AlteredStore::new(move |operation, _| {
-            let mut chance = faults.lock().unwrap();
-            let delay = Duration::from_millis(chance.u64(0..40));
-            let fails = chance.u8(..) < 8 && operation != Operation::Renew;
-            async move {
-                sleep(delay).await;
-                let error = || StoreError::new(StoreErrorKind::Unavailable, "as the test wants");
-                if fails { Err(error()) } else { Ok(()) }
-            }
+        let store = StagedStore::polling();
+        let random = Arc::clone(&chance);
+        store.rule(move |_| Some(Fate::HeldBack(Duration::from_millis(random.lock().unwrap().u64(0..40)))));
+        let random = Arc::clone(&chance);
+        store.rule(move |sent| {
+            let mut random = random.lock().unwrap();
+            let fails = random.u8(..) < 8 && sent.request != Request::Renew;
+            fails.then(|| {
+                Fate::FailsAfter(Duration::from_millis(random.u64(0..40)), StoreErrorKind::Unavailable)
+            })
         });
-        let locks = LockManager::builder().store(store).build().unwrap();
+        let locks = store.manager();
         let inside = Arc::new(KEYS.map(|_| AtomicBool::new(false)));
         let mut calls = JoinSet::new();
         for _ in 0..60 {

@@ -6,8 +6,11 @@ use distlock::{LockError, LockManager, LockRequest, StoreErrorKind};
 use test_support::in_time;
 use tokio::{task::JoinSet, time::sleep};
 
-use super::scripted_store::{Outcome, ROUND_TRIP, ScriptedStore};
-use crate::waiting::{SECOND, gets, wait_for};
+use super::distant_store::{ROUND_TRIP, acquires, distant_store, with_first_acquire};
+use crate::{
+    staged_store::Fate,
+    waiting::{SECOND, gets, wait_for},
+};
 
 fn once(locks: &LockManager) -> LockRequest {
     locks.lock("k").once(600 * SECOND)
@@ -15,13 +18,13 @@ fn once(locks: &LockManager) -> LockRequest {
 
 #[tokio::test(start_paused = true)]
 async fn a_fenced_call_gets_a_token() {
-    let locks = ScriptedStore::new(|_, _| Outcome::Reply).manager();
+    let locks = distant_store().manager();
     assert!(once(&locks).fenced().acquire().await.unwrap().fencing_token().is_some());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_call_does_not_overtake_a_waiter_of_its_runtime() {
-    let store = ScriptedStore::new(|_, _| Outcome::Reply);
+    let store = distant_store();
     let (locks, holder) = (store.manager(), store.rival().lock("k").acquire().await.unwrap());
     let waiter = wait_for(locks.lock("k"));
     sleep(ROUND_TRIP / 2).await;
@@ -33,14 +36,8 @@ async fn a_call_does_not_overtake_a_waiter_of_its_runtime() {
 
 #[tokio::test(start_paused = true)]
 async fn a_call_fails_with_an_error_that_it_must_not_retry_although_a_waiter_has_arrived() {
-    let transient =
-        ScriptedStore::new(|_, earlier| if earlier == 0 { Outcome::Unavailable } else { Outcome::Reply });
-    let permanent =
-        ScriptedStore::new(|_, earlier| if earlier == 0 { Outcome::Refused } else { Outcome::Reply });
-    for (store, wait, kind) in [
-        (transient, Duration::ZERO, StoreErrorKind::Unavailable),
-        (permanent, SECOND, StoreErrorKind::Refused),
-    ] {
+    for (wait, kind) in [(Duration::ZERO, StoreErrorKind::Unavailable), (SECOND, StoreErrorKind::Refused)] {
+        let store = with_first_acquire(Fate::FailsAtOnce(kind));
         let locks = store.manager();
         let call = tokio::spawn(once(&locks).wait(wait).acquire());
         sleep(ROUND_TRIP / 2).await;
@@ -56,18 +53,18 @@ async fn a_call_fails_with_an_error_that_it_must_not_retry_although_a_waiter_has
 /// The TTL outlasts a grant, but not the completion check that follows a wait. So only the second round succeeds.
 #[tokio::test(start_paused = true)]
 async fn a_call_that_starts_over_times_its_lease_from_the_new_request() {
-    let store = ScriptedStore::new(|_, _| Outcome::Reply);
+    let store = distant_store();
     let holder = store.rival().lock("k").acquire().await.unwrap();
     let call = tokio::spawn(once(&store.manager()).ttl(ROUND_TRIP * 19 / 10).wait(20 * SECOND).acquire());
     sleep(ROUND_TRIP / 2).await;
     holder.release().await.unwrap();
     assert!(call.await.unwrap().unwrap().is_held());
-    assert_eq!(store.requests("k").len(), 3);
+    assert_eq!(acquires(&store, "k").len(), 3);
 }
 
 #[tokio::test(start_paused = true)]
 async fn calls_that_found_the_key_held_return_together_once_the_work_is_recorded() {
-    let store = ScriptedStore::new(|_, _| Outcome::Reply);
+    let store = distant_store();
     let (locks, rival) = (store.manager(), store.rival());
     let working = once(&rival).acquire().await.unwrap();
     let calls: JoinSet<_> = (0..100).map(|_| once(&locks).wait_forever().acquire()).collect();
