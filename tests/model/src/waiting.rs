@@ -19,7 +19,7 @@
 //!
 //! From every state on, if nothing goes wrong any more:
 //! - **free**: a lock whose owner has gone is free at once, unless the owner's process hangs.
-//! - **served**: every waiter gets the lock within a few leases.
+//! - **served**: every waiter gets the lock within a few leases. Another library may starve, because it is not in the queue.
 //! - **bounded**: the queue does not fill with what owners leave behind.
 //!
 //! # The steps, and why they cover everything that can happen
@@ -216,13 +216,6 @@ struct Lock {
     is_marked: bool,
 }
 
-/// What the server has noted beside the lock.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-enum Note {
-    Polled,
-    ForeignWaiters,
-}
-
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 enum Phase {
     Idle,
@@ -293,7 +286,8 @@ struct Process {
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct State {
     lock: Option<Lock>,
-    note: Option<(Note, u8)>,
+    /// For how many ticks the poll marker lasts.
+    polled_for: u8,
     queue: Few<Entry, 6>,
     callers: [Caller; CALLERS],
     processes: [Process; CALLERS],
@@ -315,7 +309,7 @@ impl fmt::Debug for Owner {
 impl fmt::Debug for State {
     /// One line for the server, and one for each caller.
     fn fmt(&self, formatter: &mut fmt::Formatter) -> fmt::Result {
-        write!(formatter, "{:?} {:?} {:?} {:?}", self.lock, self.note, self.queue, self.renewal)?;
+        write!(formatter, "{:?} {:?} {:?} {:?}", self.lock, self.polled_for, self.queue, self.renewal)?;
         for (caller, Process { sent, late, told, told_late, .. }) in self.callers.iter().zip(&self.processes)
         {
             let Caller { phase, channel, asked, owed, .. } = caller;
@@ -352,7 +346,7 @@ impl Model for Waiting {
         };
         let mut state = State {
             lock: None,
-            note: None,
+            polled_for: 0,
             queue: Few::EMPTY,
             callers: [caller; CALLERS],
             processes: [process; CALLERS],

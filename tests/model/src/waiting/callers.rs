@@ -359,7 +359,7 @@ impl Variant {
             }
         });
         state.lock = state.lock.map(|lock| Lock { left: lock.left - 1, ..lock }).filter(|lock| lock.left > 0);
-        state.note = state.note.map(|(note, left)| (note, left - 1)).filter(|(_, left)| *left > 0);
+        state.polled_for = state.polled_for.saturating_sub(1);
         state.kept = state.kept.saturating_sub(1);
         for caller in 0..self.callers {
             let Caller { phase, asked, granted, .. } = &mut state.callers[usize::from(caller)];

@@ -7,8 +7,8 @@ use foldhash::quality::FixedState;
 use super::few::Few;
 use super::server::Link;
 use super::{
-    Channel, Command, Holds, Idle, KEPT_FOR, NONE, Note, Owed, Owner, Rule, Scene, Stands, State, TOKENS,
-    Variant, Waits,
+    Channel, Command, Holds, Idle, KEPT_FOR, NONE, Owed, Owner, Rule, Scene, Stands, State, TOKENS, Variant,
+    Waits,
 };
 
 /// For how many ticks the callers of a state wait.
@@ -18,7 +18,7 @@ const LINK: Link = Link { hears: true, knows: true };
 
 impl Variant {
     /// For how many ticks a caller may wait. A lease lasts for one, and that of a process that hangs for two.
-    /// Beside another library, the lock has to be noted as polled first.
+    /// Beside another library, waiters change between polling and the queue.
     fn patience(&self) -> usize {
         if self.scene == Scene::OtherLibrary { 5 } else { 3 }
     }
@@ -30,8 +30,8 @@ impl Variant {
         state.faults = NONE;
         state.callers.iter_mut().for_each(|caller| caller.calls = 0);
         let mut waiting = [false; super::CALLERS];
-        for (is_waiting, caller) in waiting.iter_mut().zip(&from.callers) {
-            *is_waiting = matches!(caller.phase, Waits | Stands);
+        for ((at, is_waiting), caller) in (0..).zip(&mut waiting).zip(&from.callers) {
+            *is_waiting = matches!(caller.phase, Waits | Stands) && !self.is_foreign(at);
         }
         let mut ticks = loop {
             self.settle(&mut state);
@@ -84,7 +84,7 @@ impl Variant {
         self.tick(state);
         self.settle(state);
         // Those that poll ask at random times: let the first be one that has waited. The queue needs no luck.
-        let is_polled = matches!(state.note, Some((Note::Polled, _)));
+        let is_polled = state.polled_for > 0;
         for goes_first in [true, false] {
             for caller in 0..self.callers {
                 if waiting[usize::from(caller)] == (goes_first == is_polled) {

@@ -1,8 +1,8 @@
 //! What the server does with a command.
 
 use super::{
-    By, Command, Entry, GRANTED, KEPT_FOR, Lock, Note, Owner, POLLED_FOR, Question, Rule, Says, Scene, State,
-    TTL, Told, Variant,
+    By, Command, Entry, GRANTED, KEPT_FOR, Lock, Owner, POLLED_FOR, Question, Rule, Says, Scene, State, TTL,
+    Told, Variant,
 };
 
 /// What the server knows of connections, and they of it.
@@ -47,9 +47,6 @@ impl Variant {
         if state.is_locked_by(owner) {
             return GRANTED;
         }
-        if self.is_foreign(owner.caller) && self.has(Rule::ForeignWaitersAreSeen) {
-            state.note = state.note.or(Some((Note::ForeignWaiters, POLLED_FOR)));
-        }
         Says::Refused
     }
 
@@ -67,13 +64,10 @@ impl Variant {
             self.tell(&mut state, link.hears, answer(GRANTED));
             return out.push(state);
         }
-        let is_foreign_lock = state.lock.is_some_and(|lock| self.is_foreign(lock.owner.caller));
-        if self.has(Rule::Polled)
-            && (is_foreign_lock || matches!(state.note, Some((Note::ForeignWaiters, _))))
-        {
-            state.note = Some((Note::Polled, POLLED_FOR));
+        if state.lock.is_some_and(|lock| self.is_foreign(lock.owner.caller)) {
+            state.polled_for = POLLED_FOR;
         }
-        let is_polled = matches!(state.note, Some((Note::Polled, _)));
+        let is_polled = state.polled_for > 0;
         if state.lock.is_none() && (is_polled || state.queue.first().is_none()) {
             self.give(&mut state, owner, false);
             self.tell(&mut state, link.hears, answer(GRANTED));
@@ -114,7 +108,7 @@ impl Variant {
         if self.is_foreign(owner.caller) || next.is_none() && is_alone {
             return out.push(state);
         }
-        if let Some(Question { owner, age, .. }) = next.filter(|_| is_alone && state.note.is_none()) {
+        if let Some(Question { owner, age, .. }) = next.filter(|_| is_alone && state.polled_for == 0) {
             // The script does so unless the waiter wants a token or has waited for long.
             let mut passed_on = state;
             self.give(&mut passed_on, owner, false);

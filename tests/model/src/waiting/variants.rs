@@ -50,10 +50,6 @@ pub(super) enum Rule {
     DeadArePassedOver,
     /// A release names no waiter that has asked before.
     NamesOnlyWhoHasNotAsked,
-    /// The queue is not used beside another library.
-    Polled,
-    /// Waiters of another library leave a note.
-    ForeignWaitersAreSeen,
 }
 
 /// What the callers do besides asking and releasing.
@@ -268,8 +264,4 @@ pub(crate) const UNSOUND: &[Variant] = &[
     ),
     // Each waiter of a process that hangs costs a ttl.
     unsound("nobody is passed over", &[Rule::DeadArePassedOver], "served", Scene::OneProcess, 3, HANG),
-    // Two new callers hand the lock to each other for ever.
-    unsound("a queue beside another library", &[Rule::Polled], "served", Scene::OtherLibrary, 3, NONE),
-    // This is another library, which waits by `SET NX` alone, until it has had the lock for the first time.
-    unsound("nobody sees who polls", &[Rule::ForeignWaitersAreSeen], "served", Scene::OtherLibrary, 3, NONE),
 ];
