@@ -7,7 +7,7 @@ async fn without_once() -> Result<(), LockError> {
     Ok(())
 }
 
-#[distributed_lock(key = "k", once = "1d", done_if = true)]
+#[distributed_lock(key = "k", once = "1d", done_if = true, detach = false)]
 async fn not_a_predicate() -> Result<(), LockError> {
     Ok(())
 }
@@ -17,7 +17,7 @@ async fn wrong_keyword() -> Result<(), LockError> {
     Ok(())
 }
 
-#[distributed_lock(key = "k", once = "1d", on_done = skip)]
+#[distributed_lock(key = "k", once = "1d", on_done = skip, detach = false)]
 async fn nothing_to_return() -> Result<u8, LockError> {
     Ok(1)
 }
