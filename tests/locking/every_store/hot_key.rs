@@ -112,11 +112,26 @@ async fn a_key_at_half_of_its_capacity_serves_nine_of_ten_callers_after_a_cancel
     assert_recovers("memory", Fixture::memory, &[Fault::HangUp, Fault::StalledWork]).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes minutes; run it with `./test.sh long hot_key`"]
-async fn long_hot_key() {
-    let faults = [Fault::HangUp, Fault::StalledWork, Fault::StalledStore];
-    assert_recovers("redis", Fixture::redis, &faults).await;
-    assert_recovers("postgres", Fixture::postgres, &faults).await;
-    assert_recovers("file", Fixture::file, &faults).await;
+mod long {
+    use super::{Fault, Fixture, assert_recovers};
+
+    const FAULTS: [Fault; 3] = [Fault::HangUp, Fault::StalledWork, Fault::StalledStore];
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "takes a minute; run it with `./test.sh long hot_key`"]
+    async fn redis() {
+        assert_recovers("redis", Fixture::redis, &FAULTS).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "takes a minute; run it with `./test.sh long hot_key`"]
+    async fn postgres() {
+        assert_recovers("postgres", Fixture::postgres, &FAULTS).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "takes a minute; run it with `./test.sh long hot_key`"]
+    async fn file() {
+        assert_recovers("file", Fixture::file, &FAULTS).await;
+    }
 }
