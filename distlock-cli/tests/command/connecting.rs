@@ -83,27 +83,22 @@ async fn advice_about_a_url_names_flags_and_variables_instead_of_methods() {
 }
 
 #[tokio::test]
-async fn run_warns_about_an_evicting_server_without_sending_more_commands() {
+async fn only_run_needs_the_risk_of_an_evicting_server_to_be_accepted() {
     let server = RedisServer::start_with(&["--maxmemory", "100mb", "--maxmemory-policy", "volatile-lru"]);
-    let run = async || outcome(&mut distlock_at(&server.url(), &["run", "k", "--", "echo", "ran"])).await;
-    let before = server.calls(&["hello"]).await;
-    let warned = run().await;
-    assert_eq!(
-        (warned.status, &*warned.stdout, warned.stderr.lines().count()),
-        (0, "ran\n", 1),
-        "{}",
-        warned.stderr
-    );
-    let address = format!("at 127.0.0.1:{}: ", server.port());
-    assert!(warned.stderr.contains(&address) && warned.stderr.contains("volatile-lru"), "{}", warned.stderr);
-    // Each check of the server sends HELLO, as does each new connection.
-    let by_run = server.calls(&["hello"]).await - before;
-    distlock_core::LockManager::connect(server.url()).await.unwrap().lock("k").run(async {}).await.unwrap();
-    assert!(by_run <= server.calls(&["hello"]).await - before - by_run, "{by_run}");
+    let (url, run) = (server.url_with_long_timeouts(), ["run", "k", "--once", "1h", "--", "echo", "ran"]);
+    let rejected = outcome(&mut distlock_at(&url, &run)).await;
+    assert!(rejected.status != 0 && rejected.stdout.is_empty(), "{}", rejected.stdout);
+    assert!(rejected.stderr.contains("`accept_risk=eviction`"), "{}", rejected.stderr);
+    let accepted = outcome(&mut distlock_at(&format!("{url}&accept_risk=eviction"), &run)).await;
+    assert_eq!((accepted.status, &*accepted.stdout, &*accepted.stderr), (0, "ran\n", ""));
 
-    server.command::<()>(&["ACL", "SETUSER", "default", "-info", "-config"]).await;
-    let denied = run().await;
-    assert_eq!((denied.status, &*denied.stdout, &*denied.stderr), (0, "ran\n", ""));
+    for arguments in [["ls", "--done"], ["who", "k"]] {
+        let shown = outcome(&mut distlock_at(&url, &arguments)).await;
+        assert!(shown.stderr.is_empty() && shown.stdout.contains('k'), "{}{}", shown.stdout, shown.stderr);
+    }
+    let (status, report) = crate::doctor::report(&url).await;
+    assert_eq!((status, crate::doctor::check(&report, "eviction").0), (1, "broken"), "{report}");
+    assert_eq!(crate::doctor::check(&report, "persistence").0, "weak", "{report}");
 }
 
 /// Enables mutual TLS on the server and returns its URL. Writes a CA, a certificate for `redis.internal` and

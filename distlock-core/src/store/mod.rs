@@ -12,6 +12,7 @@
 //! - `url`: the parts of a URL that are the same for all stores
 //! - `overrides`: merging the settings of the URL and the builder
 //! - `settings`: the settings that any store gets
+//! - `risk`: the setups that a manager rejects, unless the user accepts them
 //! - `password`: the callback for PostgreSQL passwords that change
 //! - `resolver`: DNS lookups that outlive an attempt to connect
 //! - `retry`: resending a command after a broken connection or a slow DNS lookup
@@ -39,6 +40,7 @@ pub(crate) mod redis;
 #[cfg(any(feature = "redis", feature = "postgres"))]
 mod resolver;
 pub(crate) mod retry;
+mod risk;
 pub(crate) mod rules;
 pub(crate) mod schemes;
 pub(crate) mod server_run;
@@ -64,3 +66,4 @@ pub use quorum::QuorumStore;
 pub use redis::Tls;
 #[cfg(feature = "redis")]
 pub use redis::{RedisStore, cluster::ClusterStore};
+pub use risk::Risk;

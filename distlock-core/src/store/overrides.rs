@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use crate::{
-    store::settings::{SchemaMode, Settings},
+    store::{
+        risk::Risk,
+        settings::{SchemaMode, Settings},
+    },
     telemetry::events,
     types::{
         key::Key,
@@ -25,6 +28,7 @@ pub(crate) struct Overrides {
     pub(crate) failover_delay: Option<Duration>,
     pub(crate) replicas: Option<u32>,
     pub(crate) create_schema: Option<bool>,
+    pub(crate) accepted_risks: Vec<Risk>,
 }
 
 /// The optional builder settings that a store uses. Setting any other is an error, so that no setting is
@@ -119,6 +123,7 @@ impl Overrides {
                 (SchemaMode::Create, Some(false)) => SchemaMode::Require,
                 (mode, _) => mode,
             },
+            risks: settings.risks.accepting(&self.accepted_risks),
             ..settings
         })
     }

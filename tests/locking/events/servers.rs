@@ -119,11 +119,11 @@ fn a_key_that_another_library_takes_is_reported_once() {
 #[test]
 fn a_server_that_weakens_a_promise_is_reported_at_connect() {
     let (recorder, _guard) = Recorder::start();
-    let settings = ["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru", "--save", "1 1"];
+    let settings = ["--save", "1 1"];
     let server = RedisServer::start_with(&settings);
     run(async { long_timeouts::connect(server.url()).await.unwrap() });
     let weak = recorder.events("unsafe Redis configuration");
-    assert!(weak.iter().any(|event| event.field("finding").contains("noeviction")), "{weak:?}");
+    assert!(weak.iter().any(|event| event.field("finding").contains("appendonly yes")), "{weak:?}");
     assert!(
         weak.iter().all(|event| event.level == Level::WARN && event.field("server").contains("127.0.0.1:"))
     );

@@ -1,10 +1,10 @@
 //! A `ClusterConnection` that the user supplies, with settings other than the defaults.
 //!
-//! The guarantees do not cover that connection. These tests keep existing programs working as they do.
+//! The guarantees do not cover that connection. These tests are for the programs that accept the risk.
 
 use std::{fmt::Debug, sync::Arc};
 
-use distlock::{LockError, LockManager, StoreErrorKind};
+use distlock::{LockError, LockManager, LockManagerBuilder, Risk, StoreErrorKind};
 use futures_util::future::join_all;
 use redis::{
     Arg, Cmd, Pipeline, RedisFuture, Value,
@@ -28,8 +28,12 @@ async fn open(client: ClusterClientBuilder) -> ClusterConnection {
     client.build().unwrap().get_async_connection().await.unwrap()
 }
 
+fn builder() -> LockManagerBuilder {
+    LockManager::builder().accept_risk(Risk::ClusterConnection)
+}
+
 async fn manager(connection: impl ConnectionLike + Clone + Send + Sync + 'static) -> LockManager {
-    LockManager::builder().connection(connection).ttl(HOUR).connect().await.unwrap()
+    builder().connection(connection).ttl(HOUR).connect().await.unwrap()
 }
 
 async fn run_job(locks: &LockManager, name: &str) {
@@ -255,7 +259,7 @@ async fn a_job_is_recorded_if_the_connections_retries_end_in_a_migration() {
 async fn a_redirect_is_unavailable_even_in_the_check_on_first_use() {
     let cluster = own().await;
     // The hash tag puts the check's key into the slot of the locks.
-    let builder = async || LockManager::builder().namespace("{app}").connection(open(client(&cluster)).await);
+    let builder = async || builder().namespace("{app}").connection(open(client(&cluster)).await);
     let managers = [builder().await.connect().await.unwrap(), builder().await.build().unwrap()];
     move_slot_of(&cluster, "app").await;
     for locks in managers {

@@ -133,7 +133,12 @@ async fn a_connection_to_a_cluster_has_all_that_locks_need() {
     let cluster = spawn_blocking(crate::cluster::start_stable).await.unwrap();
     let connect = async || {
         let connection = cluster_client(&cluster).get_async_connection().await.unwrap();
-        LockManager::builder().connection(connection).connect().await.unwrap()
+        LockManager::builder()
+            .connection(connection)
+            .accept_risk(distlock::Risk::ClusterConnection)
+            .connect()
+            .await
+            .unwrap()
     };
     let (one, other) = (connect().await, connect().await);
     for primary in 0..3 {

@@ -35,6 +35,7 @@ const PARAMETERS: &[(&str, &str, &[&str])] = &[
     ("ttl", "7s", ALL),
     ("response_timeout", "7s", ALL),
     ("owner", "pod-7", ALL),
+    ("accept_risk", "eviction", ALL),
     ("connect_timeout", "7s", SERVERS),
     ("fence_lifetime", "7d", SERVERS),
     ("restart_delay", "70s", &["redlock"]),

@@ -1,8 +1,7 @@
-//! Prints the library's warnings about a server that may evict locks, and about an unsafe lock directory.
+//! Prints the library's warnings about an unsafe lock directory.
 //!
-//! The library checks each server when it first connects, and logs its findings. Listening for that event
-//! costs no Redis command, so it cannot delay or fail the run. Its other findings are left to
-//! `distlock doctor`: the default Redis configuration has one, and cron would email it after every run.
+//! The warnings about a Redis server are left to `distlock doctor`: the default configuration has one, and cron would
+//! email it after every run.
 
 use std::fmt::Debug;
 
@@ -30,10 +29,8 @@ impl Subscriber for Printer {
     fn event(&self, event: &Event<'_>) {
         let mut fields = Fields::default();
         event.record(&mut fields);
-        let Fields { server, directory, finding } = fields;
-        if event.metadata().fields().field("may_evict").is_some() {
-            print_stderr(&printable(&format!("unsafe Redis configuration at {server}: {finding}")));
-        } else if !directory.is_empty() && !finding.is_empty() {
+        let Fields { directory, finding } = fields;
+        if !directory.is_empty() && !finding.is_empty() {
             print_stderr(&printable(&format!("unsafe lock directory `{directory}`: {finding}")));
         }
     }
@@ -48,10 +45,9 @@ impl Subscriber for Printer {
     fn exit(&self, _: &Id) {}
 }
 
-/// The fields of the `unsafe Redis configuration` and `unsafe lock directory` events.
+/// The fields of the `unsafe lock directory` event.
 #[derive(Default)]
 struct Fields {
-    server: String,
     directory: String,
     finding: String,
 }
@@ -59,7 +55,6 @@ struct Fields {
 impl Visit for Fields {
     fn record_str(&mut self, field: &Field, value: &str) {
         match field.name() {
-            "server" => value.clone_into(&mut self.server),
             "directory" => value.clone_into(&mut self.directory),
             "finding" => value.clone_into(&mut self.finding),
             _ => {}

@@ -18,7 +18,7 @@ use super::{
     shard::{Access, Shard},
 };
 use crate::{
-    store::{Check, CheckState, CheckSubject},
+    store::{Check, CheckState, CheckSubject, Risk},
     types::error::StoreError,
 };
 
@@ -27,23 +27,25 @@ pub(super) struct Scope {
     /// The directory, with symbolic links resolved.
     pub(super) path: PathBuf,
     pub(super) file_system: Option<String>,
+    /// The risk behind the file system's finding, if a store rejects that risk by default.
+    pub(super) risk: Option<Risk>,
     /// The findings that put mutual exclusion at risk.
-    pub(super) risks: Vec<Check>,
+    pub(super) weaknesses: Vec<Check>,
 }
 
 impl Scope {
     pub(super) fn of(Location { path, mount }: &Location) -> Self {
-        let mut risks = Vec::new();
-        if let Some(risk) = mount.as_ref().and_then(Mount::risk) {
-            risks.push(Check::new(CheckSubject::FileSystem, CheckState::Weak, risk));
+        let mut weaknesses = Vec::new();
+        if let Some(finding) = mount.as_ref().and_then(Mount::finding) {
+            weaknesses.push(Check::new(CheckSubject::FileSystem, CheckState::Weak, finding));
         }
         if platform::is_world_writable(path) {
-            let risk = "every user can write to the directory, and so can break its locks; use a separate \
-                        directory with mode 700, or 2770 for a group";
-            risks.push(Check::new(CheckSubject::Directory, CheckState::Weak, risk));
+            let finding = "every user can write to the directory, and so can break its locks; use a separate \
+                           directory with mode 700, or 2770 for a group";
+            weaknesses.push(Check::new(CheckSubject::Directory, CheckState::Weak, finding));
         }
         let file_system = mount.as_ref().map(|mount| mount.file_system.clone());
-        Self { path: path.clone(), file_system, risks }
+        Self { path: path.clone(), file_system, risk: mount.as_ref().and_then(Mount::risk), weaknesses }
     }
 }
 
@@ -67,7 +69,12 @@ pub(super) fn diagnose(directory: &Directory, timeout: Duration) -> Vec<Check> {
         Ok(location) => location,
         Err(error) => return vec![broken(CheckSubject::FileSystem, error)],
     };
-    let Scope { path, file_system, risks: mut checks } = Scope::of(&location);
+    let Scope { path, file_system, risk, weaknesses: mut checks } = Scope::of(&location);
+    if let Some((risk, check)) =
+        risk.zip(checks.iter_mut().find(|check| check.subject == CheckSubject::FileSystem))
+    {
+        directory.risks.apply(risk, check);
+    }
     #[cfg(unix)]
     if checks.iter().all(|check| check.subject != CheckSubject::Directory) {
         let problem = super::sharing::problem_of(directory);

@@ -19,6 +19,7 @@ use super::{
     platform,
 };
 use crate::{
+    store::risk::RiskPolicy,
     telemetry::events,
     types::{error::StoreError, key::Key},
     util::{
@@ -47,6 +48,7 @@ pub(super) struct Directory {
     pub(super) root: PathBuf,
     /// Whether the store is only used to look at locks, and so must not create the directory.
     pub(super) is_observer: bool,
+    pub(super) risks: RiskPolicy,
     is_prepared: OnceLock<()>,
     location: OnceLock<Location>,
     /// Set once this store's [presence file](super::presence) has turned out not to be locked.
@@ -68,10 +70,11 @@ pub(super) fn shard_of(key: &Key) -> u8 {
 }
 
 impl Directory {
-    pub(super) fn new(root: PathBuf, is_observer: bool) -> Self {
+    pub(super) fn new(root: PathBuf, is_observer: bool, risks: RiskPolicy) -> Self {
         Self {
             root,
             is_observer,
+            risks,
             is_prepared: OnceLock::new(),
             location: OnceLock::new(),
             has_ineffective_locks: AtomicBool::new(false),
@@ -142,7 +145,7 @@ impl Directory {
         self.records(hash.bytes()[0]).join(hash.to_string())
     }
 
-    /// Creates the directory if it is missing, and checks its version.
+    /// Creates the directory if it is missing, and checks its version and its file system.
     ///
     /// Creates nothing after the first success. A directory that disappears later had leases that may still be in use,
     /// so only [`restore`](Self::restore) creates it again.
@@ -154,15 +157,25 @@ impl Directory {
             return Ok(());
         }
         let has_version = self.check_version()?;
+        // A failure must not keep this lookup, because the user may mount another file system before the next call.
+        let location = Location::of(&self.root)?;
+        self.check_file_system(&location)?;
         if !self.is_observer {
             self.create(has_version)?;
         } else if !self.root.is_dir() {
             return Err(errors::missing_directory(&self.root));
         }
         // Without the location, leases would get no mark, and could not be taken over.
-        self.location()?;
+        let _ = self.location.set(location);
+        self.risks.record_pass();
         let _ = self.is_prepared.set(());
         Ok(())
+    }
+
+    fn check_file_system(&self, Location { path, mount }: &Location) -> Result<(), StoreError> {
+        let rejection =
+            mount.as_ref().and_then(|mount| self.risks.rejection(mount.risk()?, &mount.finding()?));
+        rejection.map_or(Ok(()), |reason| Err(errors::unsafe_file_system(path, &reason)))
     }
 
     /// Creates what a cleaner of old files has removed, unless that could admit a second holder beside a live lease.

@@ -167,6 +167,13 @@ pub(super) fn foreign_file(path: &Path) -> StoreError {
     StoreError::new(StoreErrorKind::Unfit, detail)
 }
 
+pub(super) fn unsafe_file_system(directory: &Path, reason: &str) -> StoreError {
+    StoreError::new(
+        StoreErrorKind::Unfit,
+        format!("cannot keep locks in `{}`: {reason}", directory.display()),
+    )
+}
+
 pub(super) fn damaged_shard(path: &Path) -> StoreError {
     damaged(
         path,

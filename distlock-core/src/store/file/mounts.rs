@@ -8,27 +8,35 @@ use std::{
 };
 
 use super::errors;
-use crate::{types::error::StoreError, util::shortage::if_available};
+use crate::{store::Risk, types::error::StoreError, util::shortage::if_available};
 
-/// File systems on which locks may not exclude the other processes that see the same files.
-const REMOTE: [&str; 16] = [
-    "9p",
+/// File systems that several machines share. Linux reports a FUSE file system as `fuse.NAME`.
+const NETWORK: [&str; 20] = [
+    "afpfs",
     "afs",
     "ceph",
     "cifs",
-    "drvfs",
-    "fakeowner",
+    "fuse.ceph-fuse",
+    "fuse.gcsfuse",
+    "fuse.glusterfs",
+    "fuse.juicefs",
+    "fuse.rclone",
+    "fuse.s3fs",
+    "fuse.sshfs",
     "gfs2",
     "lustre",
     "nfs",
     "nfs4",
     "ocfs2",
-    "prl_fs",
     "smb",
     "smb3",
-    "vboxsf",
-    "virtiofs",
+    "smbfs",
+    "webdav",
 ];
+
+/// File systems that show a host's directory to a virtual machine or a sandbox. An ordinary bind mount has such a type in
+/// Docker Desktop or gVisor, so these only get a warning.
+const VIRTUAL: [&str; 6] = ["9p", "drvfs", "fakeowner", "prl_fs", "vboxsf", "virtiofs"];
 
 /// Where a lock directory really is.
 pub(super) struct Location {
@@ -68,7 +76,8 @@ pub(super) struct Mount {
 impl Mount {
     fn new(file_system: String) -> Self {
         // Linux has `fuse`, `fuseblk` and `fuse.NAME`, and macOS has `macfuse` and `osxfuse`.
-        let is_remote = REMOTE.contains(&&*file_system) || file_system.contains("fuse");
+        let name = &*file_system;
+        let is_remote = NETWORK.contains(&name) || VIRTUAL.contains(&name) || name.contains("fuse");
         Self { file_system, is_remote, is_private_tmp: false }
     }
 
@@ -110,8 +119,17 @@ impl Mount {
         candidates.max_by_key(|(depth, _)| *depth).map(|(_, mount)| mount)
     }
 
+    /// Returns the risk for which a store rejects this mount. [`finding`](Self::finding) explains it.
+    pub(super) fn risk(&self) -> Option<Risk> {
+        if self.is_private_tmp {
+            Some(Risk::PrivateTmp)
+        } else {
+            NETWORK.contains(&&*self.file_system).then_some(Risk::NetworkFileSystem)
+        }
+    }
+
     /// Explains why the mount may not give mutual exclusion, if there is a reason.
-    pub(super) fn risk(&self) -> Option<String> {
+    pub(super) fn finding(&self) -> Option<String> {
         let file_system = &*self.file_system;
         if self.is_private_tmp {
             let risk = "the directory is private to this systemd service (PrivateTmp), so its locks do not exclude \
@@ -163,9 +181,22 @@ mod tests {
             let mount = Mount::find(MOUNTS, Path::new(path)).unwrap();
             assert_eq!(mount.file_system, file_system);
             assert_eq!(mount.is_remote, !["overlay", "ext4"].contains(&file_system));
-            let found = mount.risk();
+            let found = mount.finding();
             assert_eq!(found.is_some(), risk.is_some(), "{path}");
             assert!(found.unwrap_or_default().contains(risk.unwrap_or_default()), "{path}");
+        }
+    }
+
+    #[test]
+    fn network_file_systems_are_rejected_and_those_of_containers_are_not() {
+        let risk = |name: &str| Mount::new(name.to_owned()).risk();
+        for name in ["nfs", "nfs4", "cifs", "smb3", "smbfs", "ceph", "fuse.sshfs"] {
+            assert_eq!(risk(name), Some(Risk::NetworkFileSystem), "{name}");
+        }
+        for name in
+            ["overlay", "fuse.fuse-overlayfs", "tmpfs", "virtiofs", "fakeowner", "fuse.grpcfuse", "9p"]
+        {
+            assert_eq!(risk(name), None, "{name}");
         }
     }
 }

@@ -5,11 +5,12 @@ use std::{fmt::Debug, time::Duration};
 use percent_encoding::percent_decode_str;
 use strsim::osa_distance;
 
-use super::duration;
+use super::{duration, risks};
 use crate::store::overrides::Overrides;
 
 /// The parameters that every store accepts.
-pub(in crate::store) const COMMON: &[&str] = &["namespace", "ttl", "response_timeout", "owner"];
+pub(in crate::store) const COMMON: &[&str] =
+    &["namespace", "ttl", "response_timeout", "owner", "accept_risk"];
 
 /// Splits a query string into names and values, which are still encoded.
 pub(in crate::store) fn pairs(query: &str) -> impl Iterator<Item = (&str, &str)> {
@@ -23,6 +24,7 @@ pub(in crate::store) fn set_common(name: &str, value: String, builder: &mut Over
         "owner" => set_by_url(name, &mut builder.owner, value),
         "ttl" => set_by_url(name, &mut builder.ttl, parse_duration(name, &value)?),
         "response_timeout" => set_by_url(name, &mut builder.response_timeout, parse_duration(name, &value)?),
+        "accept_risk" => risks::parse(&value).map(|risks| builder.accepted_risks.extend(risks)),
         _ => Ok(()),
     }
 }
