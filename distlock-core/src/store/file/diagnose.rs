@@ -77,8 +77,9 @@ pub(super) fn diagnose(directory: &Directory, timeout: Duration) -> Vec<Check> {
     }
     #[cfg(unix)]
     if checks.iter().all(|check| check.subject != CheckSubject::Directory) {
-        let problem = super::sharing::problem_of(directory);
-        checks.extend(problem.map(|problem| Check::new(CheckSubject::Directory, CheckState::Weak, problem)));
+        let problems = [super::sharing::problem_of(directory), super::sharing::exposure_of(directory)];
+        let weak = |problem| Check::new(CheckSubject::Directory, CheckState::Weak, problem);
+        checks.extend(problems.into_iter().flatten().map(weak));
     }
     let scope = format!("locks exclude the processes of this machine that use `{}`", path.display());
     let (state, place) = match &file_system {

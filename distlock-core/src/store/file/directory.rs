@@ -330,8 +330,8 @@ impl Staged {
     /// Creates the file in `directory`, with the permissions of `root`.
     pub(super) fn new(directory: &Path, root: &Path, contents: &[u8]) -> Result<Self, StoreError> {
         let path = directory.join(staged_name());
-        let mut file =
-            File::create_new(&path).map_err(|error| errors::io("create a file in", directory, error))?;
+        let mut file = platform::create_private_file(&path)
+            .map_err(|error| errors::io("create a file in", directory, error))?;
         let name = StagedName(path);
         let written = fs::metadata(root)
             .and_then(|root| platform::copy_access(&root, &name.0))

@@ -128,7 +128,7 @@ pub(super) fn how_to_share(root: &Path) -> String {
 }
 
 /// Quotes a path for a shell. Symbolic links are resolved, because `chown -R` does not follow them.
-fn shell_word(path: &Path) -> String {
+pub(super) fn shell_word(path: &Path) -> String {
     let resolved = path.canonicalize().unwrap_or_else(|_| path.to_owned());
     format!("'{}'", resolved.to_string_lossy().replace('\'', r"'\''"))
 }

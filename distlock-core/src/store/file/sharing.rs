@@ -1,4 +1,4 @@
-//! Finds permissions with which the users of one lock directory would lock each other out.
+//! Finds permissions with which the users of one lock directory would lock each other out, or other users could read it.
 
 use std::{
     fs::{self, Metadata},
@@ -6,10 +6,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{directory::Directory, errors};
+use super::{directory::Directory, errors, platform};
 
 const GROUP_WRITE: u32 = 0o020;
 const GROUP_READ_WRITE: u32 = 0o060;
+const ANY_READ: u32 = 0o444;
+const ANY_SEARCH: u32 = 0o111;
 
 /// Explains why a user who may write to the directory cannot use all of its files, if there is a reason.
 pub(super) fn problem_of(directory: &Directory) -> Option<String> {
@@ -31,6 +33,33 @@ pub(super) fn problem_of(directory: &Directory) -> Option<String> {
         )
     };
     Some(format!("{problem}; {}", errors::if_only_locks(&errors::how_to_share(&directory.root))))
+}
+
+/// Reports a file that users can read although they may not write to the directory, if there is one.
+pub(super) fn exposure_of(directory: &Directory) -> Option<String> {
+    let root = fs::metadata(&directory.root).ok()?;
+    let non_writers = platform::bits_of_non_writers(&root);
+    let mut classes =
+        [0o007, 0o070].into_iter().filter(|class| class & non_writers & root.mode() & ANY_SEARCH != 0);
+    let file = classes
+        .find_map(|class| directory.subdirectories().find_map(|folder| readable_file(&folder, class)))?;
+    let users = if is_shared(&root) { "o" } else { "go" };
+    let change = format!("run `sudo chmod -R {users}-rwx {}`", errors::shell_word(&directory.root));
+    Some(format!(
+        "users who may not write to the directory can read `{}`, so they can see stored results and block locks; {}",
+        file.display(),
+        errors::if_only_locks(&change)
+    ))
+}
+
+/// Finds a file at or below `path` that users can read. `class` has the permission bits of those users.
+fn readable_file(path: &Path, class: u32) -> Option<PathBuf> {
+    let metadata = fs::symlink_metadata(path).ok()?;
+    let granted = metadata.mode() & class;
+    if metadata.is_dir() && granted & ANY_SEARCH != 0 {
+        return files_in(path).find_map(|file| readable_file(&file, class));
+    }
+    (metadata.is_file() && granted & ANY_READ != 0).then(|| path.to_owned())
 }
 
 /// Leaves out temporary files, which get their permissions after their names.
