@@ -114,7 +114,7 @@ start_service() {
 }
 
 port=$((20000 + $$ % 10000))
-start_service "$port"
+DISTLOCK_URL=file:locks start_service "$port"
 calls=$(sed -n '/^## A complete program/,$p' "$repository/README.md" | first_block sh)
 diff <(first_block text <"$repository/README.md") <(bash -c "${calls//3000/$port}" | tr -d '\r')
 

@@ -7,7 +7,7 @@ use std::{
 
 use futures_util::{StreamExt, future::join_all};
 use test_support::{
-    Callers, DelayingProxy, Delays, RedisServer, Traffic, eventually, example, free_port, in_time,
+    Callers, DelayingProxy, Delays, RedisServer, TempDir, Traffic, eventually, example, free_port, in_time,
 };
 use tokio::{net::TcpStream, time::sleep};
 
@@ -28,9 +28,9 @@ struct Program {
 }
 
 impl Program {
-    async fn start(url: Option<String>) -> Self {
+    async fn start(url: String) -> Self {
         let (port, mut command) = (free_port(), example("locked_handler"));
-        command.env("PORT", port.to_string()).envs(url.map(|url| ("DISTLOCK_URL", url)));
+        command.env("PORT", port.to_string()).env("DISTLOCK_URL", url);
         let program = Self { process: command.spawn().unwrap(), port, client: reqwest::Client::new() };
         eventually(PATIENCE, || async { TcpStream::connect(("127.0.0.1", port)).await.is_ok() }).await;
         program
@@ -60,8 +60,8 @@ fn the_program_is_the_example() {
 
 #[tokio::test]
 async fn two_requests_get_the_statuses_shown_with_and_without_a_server() {
-    let server = RedisServer::start();
-    for url in [None, Some(server.url_with_long_timeouts())] {
+    let (directory, server) = (TempDir::new(), RedisServer::start());
+    for url in [format!("{}?response_timeout=20s", directory.lock_url()), server.url_with_long_timeouts()] {
         let program = Program::start(url).await;
         let mut statuses = join_all(block(1).lines().map(|line| program.curl(line))).await;
         // The rejection, which has the higher status, arrives first.
@@ -86,7 +86,7 @@ async fn serves_again_after_an_outage(requests_per_second: u32) {
     let (mut server, round_trip) = (RedisServer::start(), Duration::from_millis(60));
     let delays = Delays { round_trip, connect: round_trip, ..Delays::default() };
     let far = DelayingProxy::to(server.port(), delays).await;
-    let program = Program::start(Some(far.url())).await;
+    let program = Program::start(far.url()).await;
     let (client, port) = (program.client.clone(), program.port);
     let traffic = Traffic::start(Callers::patient(requests_per_second), move |order| {
         let response = client.post(format!("http://127.0.0.1:{port}/orders/{order}")).send();
@@ -117,7 +117,7 @@ async fn commands_of_a_request(server: &RedisServer, program: &Program) -> Vec<S
 #[tokio::test]
 async fn after_contention_requests_read_the_holder_only_for_a_while() {
     let server = RedisServer::start();
-    let program = Program::start(Some(server.url_with_long_timeouts())).await;
+    let program = Program::start(server.url_with_long_timeouts()).await;
     let line = block(1).lines().next().unwrap();
     let locks = distlock::LockManager::connect(server.url_with_long_timeouts()).await.unwrap();
     let held = locks.lock("order:42").acquire().await.unwrap();
@@ -131,7 +131,7 @@ async fn after_contention_requests_read_the_holder_only_for_a_while() {
 #[tokio::test]
 async fn redis_receives_the_two_commands_shown() {
     let server = RedisServer::start();
-    let program = Program::start(Some(server.url_with_long_timeouts())).await;
+    let program = Program::start(server.url_with_long_timeouts()).await;
     let sent_at = Instant::now();
     let sent = commands_of_a_request(&server, &program).await;
     // As `docs/redis.md` says, a longer hold gets another release script. A busy host can cause that.
