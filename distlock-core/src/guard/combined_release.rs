@@ -6,6 +6,7 @@
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use futures_util::TryFutureExt;
+use tokio::time::Instant;
 
 use super::LockGuard;
 use crate::{store::StoreFuture, util::sync::AtomicBool};
@@ -18,9 +19,12 @@ pub(super) struct CombinedRelease {
 }
 
 impl CombinedRelease {
-    /// Allows the release if it `is_possible`, and if no waiter of this runtime expects to be handed the key.
+    /// Allows the release if it `is_possible`, if no lock delay keeps the key, and if no waiter of this runtime expects to
+    /// be handed the key.
     pub(super) fn begin(guard: &LockGuard, is_possible: bool) -> Self {
-        let is_allowed = is_possible && guard.keeper.wait_queues.find(&guard.lease.key).is_none();
+        let is_allowed = is_possible
+            && guard.lease.end_of_lock_delay(Instant::now()).is_none()
+            && guard.keeper.wait_queues.find(&guard.lease.key).is_none();
         if is_allowed {
             guard.lease.begin_completion();
         }
