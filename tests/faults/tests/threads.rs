@@ -26,7 +26,9 @@ fn passes(store: StoreKind, program: u64, seed: u64) -> Report {
 #[track_caller]
 fn programs_pass(store: StoreKind, seeds: u64) {
     let counts = (0..seeds).flat_map(|seed| passes(store, seed, seed).counts);
-    let seen: BTreeSet<_> = counts.filter(|(_, count)| *count > 0).map(|(what, _)| what).collect();
+    let mut seen: BTreeSet<_> = counts.filter(|(_, count)| *count > 0).map(|(what, _)| what).collect();
+    // Few programs cancel a running function, so those have their own test.
+    seen.remove("lock delays");
     let expected = [
         "cancellations",
         "completions",
@@ -57,6 +59,16 @@ fn seeded_programs_pass_in_memory() {
 #[test]
 fn seeded_programs_pass_on_redis() {
     programs_pass(Redis, 150);
+}
+
+#[test]
+fn a_cancelled_function_keeps_its_key_for_the_lock_delay() {
+    for store in [Memory, Redis] {
+        let runs = [179, 213].into_iter().flat_map(|program| (0..30).map(move |seed| (program, seed)));
+        let counts = runs.flat_map(|(program, seed)| passes(store, program, seed).counts);
+        let delays: u64 = counts.filter(|(what, _)| *what == "lock delays").map(|(_, count)| count).sum();
+        assert!(delays > 0, "{store:?}: no function was cancelled");
+    }
 }
 
 #[test]

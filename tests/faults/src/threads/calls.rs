@@ -95,6 +95,9 @@ fn request(call: &Call, manager: &LockManager) -> LockRequest {
     if call.is_fenced {
         request = request.fenced();
     }
+    if let Some(ms) = call.lock_delay_ms {
+        request = request.lock_delay(Duration::from_millis(ms));
+    }
     request.fair(call.is_fair)
 }
 
@@ -144,11 +147,20 @@ async fn lead(call: &Call, request: LockRequest, terms: u64) -> Result<(), LockE
 }
 
 /// Ends a call's hold in the history, also if its locked function is cancelled.
-struct Hold<'a>(&'a Call);
+struct Hold<'a> {
+    call: &'a Call,
+    granted_ms: u64,
+    is_finished: bool,
+}
 
 impl Drop for Hold<'_> {
     fn drop(&mut self) {
-        history::with(|history| history.set_stage(self.0, Stage::Releasing));
+        history::with(|history| {
+            if !self.is_finished {
+                history.on_cancelled(self.call, self.granted_ms);
+            }
+            history.set_stage(self.call, Stage::Releasing);
+        });
     }
 }
 
@@ -162,7 +174,7 @@ async fn work(call: &Call, guard: Option<&LockGuard>) {
             history.on_fencing_token(call, token.value());
         }
     });
-    let _hold = Hold(call);
+    let mut hold = Hold { call, granted_ms: clock::now_ms(), is_finished: false };
     scheduler::step();
     if call.lingers {
         let round = history::with(|history| history.round);
@@ -174,4 +186,5 @@ async fn work(call: &Call, guard: Option<&LockGuard>) {
     }
     history::announce(|history| history.events += 1);
     scheduler::step();
+    hold.is_finished = true;
 }

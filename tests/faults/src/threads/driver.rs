@@ -62,6 +62,12 @@ pub(super) fn run(store: StoreKind, plan: &Plan) {
         clock::advance(ms);
         clock::settle();
     }
+    let rest_ms = history::with(|history| history.rest_of_delays_ms());
+    if rest_ms > 0 {
+        // The release that starts a delay can take a few steps of the clock to arrive.
+        clock::advance(rest_ms + 200);
+        clock::settle();
+    }
     scheduler::set_preemptive(false);
 
     if !log::has_violation() {
@@ -115,8 +121,12 @@ fn wait_for_tasks(store: StoreKind) {
                 history::announce(|history| history.events += 1);
             }
             let ms = if idle_ms < 5 { 1 } else { 45 };
+            let is_delayed = history::with(|history| history.rest_of_delays_ms() > 0);
             clock::advance(ms);
-            idle_ms += ms;
+            // Waiting for a lock delay is not idle. The first steps still count, so that the later ones are long.
+            if idle_ms < 5 || !is_delayed {
+                idle_ms += ms;
+            }
         }
     }
 }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use super::{
-    log,
+    clock, log,
     plan::{Call, Form, MAIN_KEY},
 };
 
@@ -39,9 +39,21 @@ pub(super) enum Phase {
 struct Started {
     call: Call,
     at: u64,
+    /// The clock's time at the start.
+    at_ms: u64,
     has_held: bool,
     returned_at: Option<u64>,
 }
+
+/// The lock delay of a cancelled function.
+struct Delay {
+    call: Call,
+    earliest_end_ms: u64,
+    latest_end_ms: u64,
+}
+
+/// The longest tick. It can come between any two steps, such as a cancellation and the start of its lock delay.
+const TICK_MS: u64 = 900;
 
 #[derive(Default)]
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
@@ -65,6 +77,8 @@ pub(super) struct History {
     /// The calls that have started, by ID.
     started: BTreeMap<usize, Started>,
     latest_tokens: BTreeMap<&'static str, u64>,
+    ttl_ms: u64,
+    delays: Vec<Delay>,
     has_ticked: bool,
     /// Whether a writer has stopped waiting for the readers' key without getting it.
     has_writer_given_up: bool,
@@ -76,8 +90,8 @@ thread_local! {
     static HISTORY: RefCell<History> = RefCell::default();
 }
 
-pub(super) fn reset() {
-    HISTORY.take();
+pub(super) fn reset(ttl: Duration) {
+    HISTORY.set(History { ttl_ms: ttl.as_secs() * 1000, ..History::default() });
 }
 
 pub(super) fn with<T>(access: impl FnOnce(&mut History) -> T) -> T {
@@ -127,8 +141,8 @@ impl History {
 
     pub(super) fn on_started(&mut self, call: &Call) {
         self.set_stage(call, Stage::Acquiring);
-        self.started
-            .insert(call.id, Started { call: *call, at: self.progress, has_held: false, returned_at: None });
+        let (at, at_ms) = (self.progress, clock::now_ms());
+        self.started.insert(call.id, Started { call: *call, at, at_ms, has_held: false, returned_at: None });
     }
 
     /// Whether a call may get `Busy`. Without `wait`, a guard that its manager had dropped before the call is no reason.
@@ -146,6 +160,7 @@ impl History {
         let is_out_of_the_way = |other: &Started| {
             other.has_held
                 && !may_be_overtaken(&other.call)
+                && !self.delays.iter().any(|delay| delay.call.id == other.call.id)
                 && other.returned_at.is_some_and(|at| at < self.started[&call.id].at)
                 && other.call.is_in_first_process() == call.is_in_first_process()
         };
@@ -170,7 +185,40 @@ impl History {
         if !self.has_room_for(call) {
             log::violated(format!("two holders: call {} runs while its key is held", call.id));
         }
+        let is_running = |delay: &&Delay| clock::now_ms() + 1 < delay.earliest_end_ms;
+        let delayed = self.delays.iter().filter(is_running).map(|delay| &delay.call);
+        if delayed.filter(|other| other.keys.iter().any(|key| call.keys.contains(key))).count()
+            >= call.permits
+        {
+            log::violated(format!("call {} runs during a lock delay of its key", call.id));
+        }
         self.set_stage(call, Stage::Holding);
+    }
+
+    /// Records the lock delay of a function that started at `granted_ms`, and is dropped before it has finished.
+    pub(super) fn on_cancelled(&mut self, call: &Call, granted_ms: u64) {
+        let (now, configured) = (clock::now_ms(), call.effective_lock_delay_ms());
+        if configured == 0 {
+            return;
+        }
+        self.count("lock delays");
+        let (waited, ran) = (granted_ms - self.started[&call.id].at_ms, now - granted_ms);
+        // A lease that was handed over starts with half of its TTL, and a tick can come before its renewal.
+        let within_lease = configured.min(self.ttl_ms * 49 / 100 - TICK_MS - 50);
+        let shortest = if waited > ran { within_lease.min(4 * ran) } else { within_lease };
+        let longest = configured.min(self.ttl_ms);
+        self.delays.push(Delay {
+            call: *call,
+            earliest_end_ms: now + shortest,
+            latest_end_ms: now + longest,
+        });
+    }
+
+    /// Returns for how much longer a lock delay may keep a key.
+    pub(super) fn rest_of_delays_ms(&self) -> u64 {
+        let tick = if self.has_ticked { TICK_MS } else { 0 };
+        let ends = self.delays.iter().map(|delay| delay.latest_end_ms + tick);
+        ends.max().unwrap_or(0).saturating_sub(clock::now_ms())
     }
 
     pub(super) fn on_fencing_token(&mut self, call: &Call, token: u64) {

@@ -37,7 +37,7 @@ pub fn schedule(store: StoreKind, program: u64, seed: u64, is_traced: bool) -> R
     let plan = Plan::draw(program);
     log::reset(format!("program {program}, seed {seed}"), is_traced);
     network::reset(seed);
-    history::reset();
+    history::reset(plan.ttl);
     clock::with_paused_clock(|| {
         live_in(Rc::new(host::Host::new(seed)), || {
             set_threads(Some(&scheduler::Hooks));

@@ -62,6 +62,8 @@ pub(super) struct Call {
     pub(super) is_shared: bool,
     pub(super) is_fair: bool,
     pub(super) is_fenced: bool,
+    /// `None` leaves the default.
+    pub(super) lock_delay_ms: Option<u64>,
     pub(super) starts_at_event: u64,
     pub(super) cancelled_at_event: Option<u64>,
     /// The locked function keeps the lock until all other tasks are waiting. Otherwise it never awaits.
@@ -106,7 +108,12 @@ impl Plan {
             has_ticks: chance.one_in(3),
         };
         let count = chance.pick(&[2, 3, 4, 5]);
-        let calls = (0..count).map(|id| Call::draw(id, &features, &mut chance)).collect();
+        let mut calls: Vec<_> = (0..count).map(|id| Call::draw(id, &features, &mut chance)).collect();
+        // Drawn apart, so that the programs of the regression tests keep their calls.
+        let mut delays = Chance::new(program, 7);
+        for call in calls.iter_mut().filter(|call| !call.is_shared) {
+            call.lock_delay_ms = delays.pick(&[None, None, Some(0), Some(200)]);
+        }
         let shutdown =
             chance.one_in(3).then(|| Shutdown { at_event: chance.between(0, 2), drains: chance.one_in(2) });
         Self { ttl: Duration::from_secs(chance.pick(&[3, 30])), is_warm: !chance.one_in(5), calls, shutdown }
@@ -134,6 +141,7 @@ impl Call {
             is_shared: false,
             is_fair: true,
             is_fenced: false,
+            lock_delay_ms: None,
             starts_at_event: chance.pick(&[0, 0, 0, 1, 2]),
             cancelled_at_event: (features.is_impatient && chance.one_in(4)).then(|| chance.between(1, 3)),
             lingers: chance.one_in(2),
@@ -161,6 +169,12 @@ impl Call {
             }
         }
         call
+    }
+
+    /// Returns the call's `lock_delay` or its documented default.
+    pub(super) fn effective_lock_delay_ms(&self) -> u64 {
+        let has_default = self.permits == 1 && !self.is_shared && !matches!(self.form, Form::Election { .. });
+        self.lock_delay_ms.unwrap_or(if has_default { 5000 } else { 0 })
     }
 
     pub(super) fn is_in_first_process(&self) -> bool {
