@@ -13,6 +13,7 @@ use faults::{
         server::data::Data,
     },
 };
+use tokio::time::advance;
 
 fn held(from: u64, to: u64) -> Held {
     Held { from, to, leased: from, ..Held::default() }
@@ -273,7 +274,7 @@ async fn a_call_that_starts_long_after_its_hand_over_is_found() {
         data.set(lock_name(0).as_bytes(), b"owner".to_vec(), Some(30_000));
         data.version += 1;
         history.server_changed(&data);
-        tokio::time::advance(Duration::from_millis(delay_ms)).await;
+        advance(Duration::from_millis(delay_ms)).await;
         history.granted(id, 0, None, 0, Some((b"owner".to_vec(), 30_000_000)));
         assert_eq!(history.violations.len(), violations, "{:?}", history.violations);
     }
@@ -344,6 +345,79 @@ fn a_large_semaphore_may_overlook_only_an_expired_permit() {
     assert_eq!(unexplained(65, &[&other, &expired, &waiter]), 0);
     assert_eq!(unexplained(65, &[&other, &Visit::served(0, 0, 500), &waiter]), 1);
     assert_eq!(unexplained(2, &[&other, &expired, &waiter]), 1);
+}
+
+/// A holder that waits, runs, and is cancelled in a schedule without faults. All times are in ms.
+struct Cancellation {
+    call: Call,
+    waits: u64,
+    runs: u64,
+}
+
+impl Cancellation {
+    const OWNER: &[u8] = b"018bcfe5-6800-8126-9822-15ae78efb976 process-1";
+    const PLACEHOLDER: &[u8] = b"018bcfe5-6800-8126-98dd-ea5100000000 process-1";
+
+    fn new(lock_delay: Option<u64>, ttl: u64, waits: u64, runs: u64) -> Self {
+        Self { call: Call { lock_delay, ttl, ..Visit::served(0, 0, 0).call }, waits, runs }
+    }
+
+    /// Returns the history and the server's data just after the cancellation.
+    async fn play(&self) -> (History, Data) {
+        let (mut history, mut data) = (History::new(&quiet_plan(1), false), Data::default());
+        let id = history.call_started(1, None, &self.call);
+        advance(Duration::from_millis(self.waits)).await;
+        let expiry = self.waits + self.call.ttl;
+        let on_server = Some((Self::OWNER.to_vec(), expiry * 1000));
+        set_lock(&mut history, &mut data, Self::OWNER, expiry);
+        history.granted(id, 0, None, self.call.ttl * 1000, on_server.clone());
+        advance(Duration::from_millis(self.runs)).await;
+        history.cancelled(id, on_server);
+        history.returned(id, "dropped");
+        (history, data)
+    }
+
+    /// Whether another call may be granted the key so long after the cancellation.
+    async fn allows_grant_after(&self, ms: u64) -> bool {
+        let (mut history, _) = self.play().await;
+        advance(Duration::from_millis(ms)).await;
+        let id = history.call_started(2, None, &self.call);
+        history.granted(id, 0, None, 1000, Some((b"other".to_vec(), history.now() + 1000)));
+        history.violations.is_empty()
+    }
+
+    /// Whether the release may keep the key for so long.
+    async fn allows_keeping_for(&self, ms: u64) -> bool {
+        let (mut history, mut data) = self.play().await;
+        set_lock(&mut history, &mut data, Self::PLACEHOLDER, self.waits + self.runs + ms);
+        history.violations.is_empty()
+    }
+}
+
+fn set_lock(history: &mut History, data: &mut Data, owner: &[u8], expiry_ms: u64) {
+    data.now = history.now();
+    data.set(lock_name(0).as_bytes(), owner.to_vec(), Some(expiry_ms));
+    data.version += 1;
+    history.server_changed(data);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lock_delay_that_is_too_short_or_too_long_is_found() {
+    let cases = [
+        ("the default", Cancellation::new(None, 30_000, 0, 100), 5000),
+        ("an explicit delay", Cancellation::new(Some(300), 30_000, 0, 100), 300),
+        ("the rest of the lease", Cancellation::new(None, 2000, 0, 100), 1900),
+        ("a wait longer than the run", Cancellation::new(None, 30_000, 101, 100), 400),
+        ("a wait as long as the run", Cancellation::new(None, 30_000, 100, 100), 5000),
+    ];
+    for (case, holder, delay) in cases {
+        let granted = [holder.allows_grant_after(delay - 2).await, holder.allows_grant_after(delay).await];
+        let kept = [holder.allows_keeping_for(delay).await, holder.allows_keeping_for(delay + 2).await];
+        assert_eq!((granted, kept), ([false, true], [true, false]), "{case}");
+    }
+    let without_delay = Cancellation::new(Some(0), 30_000, 0, 100);
+    assert!(without_delay.allows_grant_after(0).await);
+    assert!(!without_delay.allows_keeping_for(2).await);
 }
 
 #[test]

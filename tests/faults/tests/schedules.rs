@@ -6,7 +6,7 @@ use faults::{
     quorum::KINDS,
     schedules::Choice,
     simulate::{
-        ONCE_BROKEN,
+        LOCK_DELAYS, ONCE_BROKEN,
         plan::{Kinds, Plan},
         play, schedule,
     },
@@ -59,6 +59,17 @@ fn a_lease_that_was_passed_on_is_left_alone_by_its_former_holder() {
         history.leases_passed_on()
     };
     assert!((0..50).map(passed_on).sum::<u64>() >= 100);
+}
+
+#[test]
+fn a_cancelled_function_keeps_its_key_for_the_lock_delay_and_no_longer() {
+    let delays = |seed| {
+        let report = schedule(seed, Kinds::Plain, false);
+        assert!(report.violations.is_empty(), "seed {seed}: {:#?}", report.violations);
+        report.counts.into_iter().find_map(|(what, count)| (what == LOCK_DELAYS).then_some(count)).unwrap()
+    };
+    let delays: u64 = (0..40).map(delays).sum();
+    assert!(delays >= 30, "only {delays} lock delays");
 }
 
 /// Only one seed in ten has no faults, so the fresh seeds may have none.

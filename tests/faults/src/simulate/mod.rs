@@ -71,11 +71,19 @@ use plan::{Fault, Kinds, Plan, seconds};
 /// - 39042095: as 9484, but the caller's own release shortens the lease.
 /// - 41025783: a read-only server rejects the request of a queued waiter.
 /// - 72011459: a key is handed to a cancelled waiter, and the server stalls during its release.
-pub const ONCE_BROKEN: [u64; 30] = [
+/// - 19: a guard with `once` is released after its function was cancelled.
+pub const ONCE_BROKEN: [u64; 31] = [
     48, 53, 115, 525, 720, 1135, 1294, 1741, 3593, 3876, 6244, 7274, 7713, 9484, 48_471, 202_962, 402_643,
     409_609, 707_284, 1_000_215, 1_008_204, 4_009_290, 4_023_387, 7_010_958, 8_011_578, 33_000_885,
-    34_066_043, 39_042_095, 41_025_783, 72_011_459,
+    34_066_043, 39_042_095, 41_025_783, 72_011_459, 19,
 ];
+
+/// How many of the regression seeds, from the first, were recorded without lock delays. A delay would move their calls
+/// away from their faults, so they get none. Add new seeds at the end.
+const RECORDED_WITHOUT_DELAYS: usize = 30;
+
+/// The counter of calls whose function was cancelled with a lock delay.
+pub const LOCK_DELAYS: &str = "lock delays";
 
 /// The counter of readers that were granted a key while another reader held it.
 pub const READER_OVERLAPS: &str = "overlaps of readers";
@@ -105,7 +113,9 @@ fn note_panics() {
 /// Runs the schedule of a seed, with these kinds of locks.
 #[must_use]
 pub fn schedule(seed: u64, kinds: Kinds, in_words: bool) -> Report {
-    let history = play(&Plan::draw(seed).with(kinds), in_words);
+    let plan = Plan::draw(seed).with(kinds);
+    let has_delays = !ONCE_BROKEN[..RECORDED_WITHOUT_DELAYS].contains(&seed);
+    let history = play(&if has_delays { plan.with_lock_delays() } else { plan }, in_words);
     Report {
         counts: vec![
             ("acquisitions", history.calls.len() as u64),
@@ -113,6 +123,7 @@ pub fn schedule(seed: u64, kinds: Kinds, in_words: bool) -> Report {
             ("replays", history.skips.iter().filter(|skip| skip.replayed.is_some()).count() as u64),
             (READER_OVERLAPS, history.reader_overlaps),
             ("leases passed on", history.leases_passed_on()),
+            (LOCK_DELAYS, history.lock_delays()),
             ("faults", (history.plan.faults.len() + history.plan.stops.len()) as u64),
             ("commands", history.commands),
             ("s of virtual time", history.now() / 1_000_000),
@@ -225,9 +236,9 @@ async fn end(network: &Network, tasks: &[(u32, JoinHandle<()>)]) {
             return;
         }
     }
-    let (plan, calm) = {
+    let (plan, calm, longest_delay) = {
         let history = &network.lock().history;
-        (history.plan.clone(), history.calm_from.saturating_sub(history.now()))
+        (history.plan.clone(), history.calm_from.saturating_sub(history.now()), history.longest_lock_delay())
     };
     let longest_ttl = plan.ttls().max().unwrap_or(0) * 1000;
     // Perhaps only now, when all calls have ended.
@@ -235,6 +246,8 @@ async fn end(network: &Network, tasks: &[(u32, JoinHandle<()>)]) {
     let has_lost_one =
         plan.faults.iter().any(|(_, fault)| matches!(fault, Fault::Kill { .. } | Fault::ShutDown { .. }));
     let lapses = if has_lost_one { longest_ttl + seconds(15) } else { seconds(5) };
+    // A lock delay gets as much time for its release as the longest `at_least` does.
+    let lapses = lapses.max(longest_delay + seconds(2));
     sleep(Duration::from_micros(calm + lapses)).await;
     if !plan.leaves_leases() {
         let is_permit = |name: &[u8]| name.windows(2).any(|pair| pair == [0x1f, b'p']);

@@ -88,11 +88,15 @@ impl History {
         self.has_stepped_back
     }
 
-    /// Notes that the hosts were suspended: every lease has so much less time left.
+    /// Notes that the hosts were suspended: every lease and lock delay has so much less time left.
     pub fn suspended(&mut self, lasts: u64) {
         self.disturbances.push((self.now(), self.now()));
         for call in &mut self.calls {
             call.valid_until = call.valid_until.saturating_sub(lasts);
+            call.leased_until = call.leased_until.saturating_sub(lasts);
+            if let Some(delay) = &mut call.delay {
+                delay.earliest_end = delay.earliest_end.saturating_sub(lasts);
+            }
         }
     }
 

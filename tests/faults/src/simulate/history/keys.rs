@@ -121,6 +121,7 @@ impl History {
                 self.keys[key].readers = readers;
             }
             if holder != self.keys[key].holder {
+                self.check_kept_time(key, data);
                 let now = self.now();
                 let watch = &mut self.keys[key];
                 (watch.holder, watch.since) = (holder, now);
@@ -218,7 +219,8 @@ impl History {
             (Some(ended), _) => ended.at,
             (None, gone) => gone? + call.plan.ttl * 1000,
         };
-        Some(ended.max(granted + call.plan.at_least * 1000))
+        let delayed_until = call.delay.map_or(0, |delay| delay.latest_end);
+        Some(ended.max(granted + call.plan.at_least * 1000).max(delayed_until))
     }
 
     /// Whether a call waits for the key in a process that runs.

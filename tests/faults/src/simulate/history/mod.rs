@@ -20,12 +20,14 @@ use crate::judge::{Held, once::Skip};
 
 mod disturbances;
 mod keys;
+mod lock_delay;
 mod once;
 mod passed_on;
 mod readers;
 mod waiting;
 
 use keys::KeyWatch;
+use lock_delay::Delay;
 pub use waiting::{EXEMPTIONS, Exemption};
 
 /// The owner of the permits that a schedule [blocks](Plan::blocked_locks).
@@ -59,6 +61,10 @@ pub struct CallRecord {
     last_valid: Option<Stamp>,
     /// Until when it believes in its lease, as far as it was asked.
     valid_until: u64,
+    /// Like `valid_until`, but a shutdown does not reset it, because the server still has the lease.
+    leased_until: u64,
+    /// Set if its function was cancelled, and may have a lock delay.
+    delay: Option<Delay>,
     /// Its lease was seen to be lost.
     pub is_lost: bool,
     /// Another call was granted the key after this one.
@@ -86,6 +92,8 @@ impl CallRecord {
             granted: None,
             last_valid: None,
             valid_until: 0,
+            leased_until: 0,
+            delay: None,
             is_lost: false,
             superseded_by: None,
             ended: None,
@@ -276,7 +284,11 @@ impl History {
         }
         // The server may have lost the lease since it granted it: the call may hear of its grant late, or
         // have the lease of another call.
-        let others = if remaining > 0 && !self.is_excused(id) { 0..self.calls.len() } else { 0..0 };
+        let has_lease = remaining > 0 && !self.is_excused(id);
+        if has_lease {
+            self.check_delay_has_ended(id);
+        }
+        let others = if has_lease { 0..self.calls.len() } else { 0..0 };
         for other in others {
             let call = &self.calls[other];
             if other == id || call.plan.key != key || call.granted.is_none() || call.ended.is_some() {
@@ -319,6 +331,7 @@ impl History {
         let valid_until = when.at + remaining;
         self.calls[id].last_valid = Some(when);
         self.calls[id].valid_until = valid_until;
+        self.calls[id].leased_until = valid_until;
         let believes = format!("call {id} believes in its lease");
         if self.calls[id].is_lost {
             self.violated(format!("{believes}, which was lost before"));

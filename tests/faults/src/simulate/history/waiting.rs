@@ -9,7 +9,7 @@ use crate::simulate::plan::{Asks, KEYS, Wait};
 
 /// How many round trips a waiter may need to start once it has no reason to wait. Connecting takes four, a release
 /// two, and a hand-over, opening the lock to readers and reading a completion record up to one each.
-const ROUND_TRIPS_TO_START: u64 = 10;
+pub(super) const ROUND_TRIPS_TO_START: u64 = 10;
 
 /// For how many round trips a call may have the key on the server before its grant and after its end. A release may
 /// have to connect first.
@@ -147,7 +147,8 @@ impl CallRecord {
     fn is_out_of_the_way_of(&self, later: &Self) -> bool {
         let order = |stamp: Stamp| (stamp.at, stamp.number);
         let has_returned = self.returned.is_some_and(|returned| order(returned) < order(later.started));
-        let has_held = self.granted.is_some() && self.plan.at_least == 0;
+        let is_delayed = self.delay.is_some();
+        let has_held = self.granted.is_some() && self.plan.at_least == 0 && !is_delayed;
         has_held && has_returned && self.process == later.process && !later.may_wait()
     }
 }
@@ -318,11 +319,11 @@ impl History {
         Span { from: call.started.at, until: end.map_or_else(|| self.now(), |end| end.at) }
     }
 
-    /// Returns the period in which `holder` keeps its key or permit from `call`, including `at_least`.
+    /// Returns the period in which `holder` keeps its key or permit from `call`, including `at_least` and the lock delay.
     fn hold_of(&self, holder: &CallRecord, call: &CallRecord) -> Option<Span> {
         let from = holder.granted.as_ref()?.when.at;
         let hold = Span { from, until: self.kept_until(holder).unwrap_or_else(|| self.now()) };
-        // Without faults, only the leases that `at_least` leaves behind expire.
+        // Without faults, only the leases that `at_least` or a lock delay leaves behind expire.
         let expires = holder.ended.is_some_and(|ended| ended.at < hold.until);
         let overlooked = if call.may_wait() { PERMIT_NOTICED_LATE } else { PERMIT_OVERLOOKED };
         Some(if expires && self.plan.permits > 64 { hold.extended(overlooked.lasts) } else { hold })
@@ -340,11 +341,11 @@ impl History {
     }
 
     /// The longest round trip in us. Timers round each direction up to a whole ms.
-    fn round_trip(&self) -> u64 {
+    pub(super) fn round_trip(&self) -> u64 {
         2 * (self.plan.latency + 1000)
     }
 
-    fn in_flight(&self) -> u64 {
+    pub(super) fn in_flight(&self) -> u64 {
         ROUND_TRIPS_IN_FLIGHT * self.round_trip()
     }
 }

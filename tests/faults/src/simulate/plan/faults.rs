@@ -202,6 +202,11 @@ impl Fault {
         }
     }
 
+    /// By how many parts of a million it makes the server's clock run faster.
+    pub(super) fn speeds_up(&self) -> u64 {
+        if let Self::ClockRate { ppm } = self { u64::try_from(*ppm).unwrap_or(0) } else { 0 }
+    }
+
     /// By how much it sets the server's clock back, in us.
     pub(super) fn sets_back(&self) -> u64 {
         if let Self::ClockStep { by } = self { u64::try_from(-by).unwrap_or(0) } else { 0 }

@@ -8,6 +8,7 @@ use std::{collections::BTreeSet, ops::Range};
 use crate::chance::Chance;
 
 mod faults;
+mod lock_delay;
 
 use faults::Mix;
 pub use faults::{Fault, seconds};
@@ -91,6 +92,10 @@ pub struct Call {
     /// The call is a reader.
     pub shared: bool,
     pub at_least: u64,
+    /// `None` leaves the default.
+    pub lock_delay: Option<u64>,
+    /// The future of `LockGuard::run` is dropped after this time, and the guard is then released.
+    pub run_dropped_after: Option<u64>,
     /// The call goes on in another runtime of its process after this time, if there is one.
     pub moves_after: Option<u64>,
     /// The call is dropped after this time, if it stays in its runtime or is a candidate in an election.
@@ -164,7 +169,7 @@ pub const KEYS: usize = 2;
 pub const ACQUISITIONS: usize = 30;
 
 impl Plan {
-    /// Draws the schedule of a seed.
+    /// Draws the schedule of a seed, without [lock delays](Self::with_lock_delays).
     ///
     /// # Panics
     /// Never: what it counts is small.
@@ -307,6 +312,12 @@ impl Plan {
             matches!(fault, Fault::Suspend { .. } | Fault::ClockRate { .. } | Fault::ClockStep { .. })
         };
         !self.blocks() && self.stops.is_empty() && !self.faults.iter().any(|(_, fault)| is_of_clock(fault))
+    }
+
+    /// Returns how much the server's clock can gain on the hosts' clocks in this time, in us.
+    #[must_use]
+    pub fn largest_drift(&self, time: u64) -> u64 {
+        self.faults.iter().map(|(_, fault)| time * fault.speeds_up() / SECOND).max().unwrap_or(0)
     }
 
     /// Whether nothing goes wrong.
@@ -461,6 +472,8 @@ impl Style {
             dropped_after: chance.one_in(self.drops).then(|| chance.between(0, within)),
             body: (0..awaits).map(|_| chance.below(self.bodies.min(1 + 1600 / self.awaits))).collect(),
             form: chance.pick(&[Form::Released, Form::Dropped, Form::Run, Form::Run]),
+            lock_delay: Some(0),
+            run_dropped_after: None,
             once: None,
             replays: false,
             release_stalls_for: None,
