@@ -226,6 +226,19 @@ async fn a_release_after_a_cancelled_run_keeps_the_key_for_the_rest_of_the_delay
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_function_that_cancels_a_run_of_its_outer_guard_keeps_that_key() {
+    #[distributed_lock(key = "first", guard = outer, locks = locks)]
+    #[distributed_lock(key = "second", locks = locks)]
+    async fn gives_up(locks: &LockManager) -> Result<(), LockError> {
+        cancel_after(SECOND, outer.run(pending())).await;
+        Ok(())
+    }
+    let (one, two) = two_managers();
+    gives_up(&one).await.unwrap();
+    assert_eq!(tenths_until_free(&two, ["first"]).await, [50]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_unfair_waiter_does_not_take_over_the_lease_of_a_cancelled_function() {
     let (locks, start) = (LockManager::in_memory(), Instant::now());
     let request = locks.lock("k").wait(A_DAY).fair(false);
