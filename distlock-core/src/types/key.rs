@@ -61,7 +61,7 @@ impl Key {
             1..=MAX_KEY_BYTES => return Ok(Self::stored(namespace, name)),
             bytes => KeyFault::TooLong { bytes },
         };
-        Err(LockError::InvalidKey { key: name.chars().take(64).collect(), reason: fault })
+        Err(fault.for_key(name))
     }
 
     /// Creates a key from a name that is already known to be valid.

@@ -47,6 +47,7 @@ mod outages;
 mod records_and_holders;
 mod renewal;
 mod trait_example;
+mod unfinished_work;
 mod waiting;
 
 /// The limit for anything that should happen promptly.

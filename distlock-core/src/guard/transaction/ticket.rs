@@ -97,13 +97,13 @@ impl LockGuard {
     /// # extern crate distlock_core as distlock;
     /// # use std::time::Duration;
     /// # async fn example(locks: distlock::LockManager, db: &mut tokio_postgres::Client) -> Result<(), Box<dyn std::error::Error>> {
-    /// let lock = locks.lock("statements:2026-12").once(Duration::from_secs(40 * 24 * 3600)).acquire().await?;
+    /// let lock = locks.lock("statements:2026-12").once(Duration::from_secs(40 * 24 * 3600)).acquire_once().await?;
     /// let transaction = db.transaction().await?;
     /// let insert = "INSERT INTO statements (account, month, cents) SELECT id, $1, cents FROM accounts";
     /// transaction.execute(insert, &[&"2026-12"]).await?;
     /// transaction.execute("SELECT distlock.done($1)", &[&lock.done_ticket()]).await?;
     /// transaction.commit().await?;
-    /// lock.release().await?;
+    /// lock.complete().await?;
     /// # Ok(()) }
     /// ```
     #[must_use]

@@ -5,18 +5,14 @@ use std::fmt;
 use http::{Extensions, HeaderMap, StatusCode, response::Parts};
 
 use super::body::Buffered;
-use crate::web::grpc;
+use crate::web::{
+    grpc,
+    status::{is_final_status, is_payment_challenge},
+};
 
-/// Returns whether a retry should get this status again. This is the default of `record_if`.
-///
-/// Headers are not in the fingerprint, so a recorded rejection of a header would also be replayed to the
-/// corrected request.
+/// The default of `record_if`.
 pub(super) fn is_final(status: StatusCode) -> bool {
-    let is_about_credentials = matches!(status.as_u16(), 401 | 403 | 407);
-    let is_about_headers = matches!(status.as_u16(), 406 | 411 | 412 | 415 | 426 | 428 | 431);
-    let is_about_routing = matches!(status.as_u16(), 307 | 308 | 404 | 405 | 421);
-    let is_transient = matches!(status.as_u16(), 408 | 409 | 423 | 425 | 429 | 500..);
-    !(is_about_credentials || is_about_headers || is_about_routing || is_transient)
+    is_final_status(status.as_u16())
 }
 
 /// The default of `record_response_if`.
@@ -24,6 +20,15 @@ pub(super) fn is_final_response(response: &HandlerResponse<'_>) -> bool {
     // A gRPC status is a trailer, unless the call failed before its first message.
     !grpc::is_transient_failure(response.headers())
         && !response.trailers().is_some_and(grpc::is_transient_failure)
+        && !is_payment_challenge(response.status().as_u16(), |name| response.headers().contains_key(name))
+        && !has_payment_challenge_in_body(response)
+}
+
+/// Version 1 of x402 has no header in its challenge.
+fn has_payment_challenge_in_body(response: &HandlerResponse<'_>) -> bool {
+    let text = || str::from_utf8(response.body()?).ok();
+    response.status() == StatusCode::PAYMENT_REQUIRED
+        && text().is_some_and(|text| text.contains("\"x402Version\""))
 }
 
 /// A handler's response, as the condition of
