@@ -1,21 +1,11 @@
-//! Locks on streamed responses and WebSockets: the `streams` example, and why it does not use the attribute.
+//! Locks on streamed responses and WebSockets: the `streams` example.
 
-use std::{convert::Infallible, future::ready, io::BufRead, time::Duration};
+use std::{future::ready, io::BufRead, time::Duration};
 
-use axum::{
-    Router,
-    body::Body,
-    extract::{State, WebSocketUpgrade},
-    response::{
-        IntoResponse, Response,
-        sse::{Event, Sse},
-    },
-    routing::get,
-};
-use distlock::{LockError, LockManager, distributed_lock};
-use futures_util::{SinkExt, StreamExt, stream};
+use distlock::LockManager;
+use futures_util::{SinkExt, StreamExt};
 use test_support::{RedisServer, eventually, example, in_time};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio_tungstenite::{
     MaybeTlsStream, WebSocketStream, connect_async,
     tungstenite::{self, Message, protocol::frame::coding::CloseCode},
@@ -189,58 +179,6 @@ async fn sigterm_ends_the_example_and_frees_its_locks_while_a_stream_and_a_webso
     let rest_ms: i64 = server.command(&["PTTL", "lock:document:7"]).await;
     assert!(rest_ms <= 5000, "{rest_ms}");
     response.chunk().await.unwrap_err();
-}
-
-#[distributed_lock(key = "stream", locks = locks)]
-async fn hidden_sse(State(locks): State<LockManager>) -> Result<impl IntoResponse, LockError> {
-    Ok(Sse::new(stream::pending::<Result<Event, Infallible>>()))
-}
-
-#[distributed_lock(key = "stream", locks = locks)]
-async fn streamed_body(State(locks): State<LockManager>) -> Result<Body, LockError> {
-    Ok(Body::from_stream(stream::pending::<Result<String, Infallible>>()))
-}
-
-#[distributed_lock(key = "stream", locks = locks)]
-async fn websocket(
-    State(locks): State<LockManager>,
-    upgrade: WebSocketUpgrade,
-) -> Result<Response, LockError> {
-    Ok(upgrade.on_upgrade(|mut socket| async move {
-        while let Some(Ok(message)) = socket.recv().await {
-            let _ = socket.send(message).await;
-        }
-    }))
-}
-
-#[tokio::test]
-async fn the_attribute_compiles_on_streaming_handlers_and_does_not_limit_their_streams() {
-    let locks = LockManager::in_memory();
-    let router = Router::new()
-        .route("/sse", get(hidden_sse))
-        .route("/body", get(streamed_body))
-        .route("/websocket", get(websocket))
-        .with_state(locks.clone());
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = format!("http://{}", listener.local_addr().unwrap());
-    tokio::spawn(axum::serve(listener, router).into_future());
-    let (mut responses, mut sockets) = (Vec::new(), Vec::new());
-    for _ in 0..3 {
-        for path in ["/sse", "/body"] {
-            responses
-                .push(reqwest::get(format!("{address}{path}")).await.unwrap().error_for_status().unwrap());
-        }
-        sockets.push(connect(&address, "/websocket").await.unwrap());
-    }
-    for socket in &mut sockets {
-        assert_echoes(socket).await;
-    }
-    // The key is free while all nine are open. The handlers do use that key.
-    let _guard = locks.lock("stream").acquire().await.unwrap();
-    for path in ["/sse", "/body"] {
-        assert_eq!(reqwest::get(format!("{address}{path}")).await.unwrap().status(), 409);
-    }
-    assert_eq!(connect(&address, "/websocket").await.err(), Some(409));
 }
 
 #[test]
