@@ -2,16 +2,22 @@
 //!
 //! - [`canonical`] encodes a `Serialize` value, independent of the order of its maps.
 //! - [`rope`] holds that encoding.
+//! - `text` hashes the JSON of a request body.
 
 use std::io;
 
 use serde::{Serialize, de::DeserializeOwned};
+use sha2::{Digest, Sha256};
 
 mod canonical;
 mod rope;
+#[cfg(feature = "idempotency")]
+mod text;
 
 pub(crate) use canonical::{Canonical, Form, Struct};
 pub(crate) use rope::Rope;
+#[cfg(feature = "idempotency")]
+pub(crate) use text::hash_text;
 
 /// A result that can be stored in a completion record.
 pub(crate) struct StoredJson {
@@ -69,4 +75,10 @@ pub(crate) fn to_stored<T: Serialize + DeserializeOwned>(
         ),
         copy => Ok(StoredJson { read_error: copy.err(), json }),
     }
+}
+
+/// Hashes `part` with its length, so that parts cannot run into each other.
+pub(crate) fn add_part(hasher: &mut Sha256, part: &[u8]) {
+    hasher.update((part.len() as u64).to_be_bytes());
+    hasher.update(part);
 }

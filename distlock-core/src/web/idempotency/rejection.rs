@@ -25,6 +25,7 @@ pub(super) enum Rejection {
     Unauthenticated,
     MissingKey,
     InvalidKey,
+    PlaceholderKey,
     BodyTooLarge,
     BodyTimedOut,
     BodyFailed,
@@ -43,7 +44,12 @@ impl Rejection {
             Self::InvalidKey => (
                 400,
                 "invalid-key",
-                "send one {header} header with 1 to 255 printable ASCII characters, such as a UUID",
+                "send one {header} header with 1 to 255 printable ASCII characters and no comma, such as a UUID",
+            ),
+            Self::PlaceholderKey => (
+                400,
+                "invalid-key",
+                "the {header} header stands for a missing value; send a unique key, such as a random UUID",
             ),
             Self::BodyTooLarge => (413, "body-too-large", "the request body is too large"),
             Self::BodyTimedOut => (408, "body-timed-out", "the request body did not arrive in time"),

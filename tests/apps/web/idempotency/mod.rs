@@ -1,5 +1,5 @@
-//! `IdempotencyLayer`. The tests in `requests`, `responses`, `grpc`, `endings` and `limits` call a router
-//! directly, with a paused clock. Those in `over_http` and `processes` use real HTTP and Redis.
+//! `IdempotencyLayer`. The tests in `requests`, `content`, `responses`, `grpc`, `endings` and `limits` call a
+//! router directly, with a paused clock. Those in `over_http` and `processes` use real HTTP and Redis.
 
 use std::{
     convert::Infallible,
@@ -24,6 +24,7 @@ use http_body_util::BodyExt;
 use tokio::time::sleep;
 use tower::{ServiceExt, service_fn};
 
+mod content;
 mod endings;
 mod grpc;
 mod limits;

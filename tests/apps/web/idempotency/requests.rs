@@ -110,6 +110,37 @@ async fn an_invalid_key_gets_400_even_if_keys_are_optional() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_retry_that_appends_its_key_gets_400_and_does_not_run_the_handler() {
+    let app = App::taking(SECOND, layer());
+    assert_eq!(app.send(pay("k")).await.summary(), "200 1");
+    for key in ["k, k", "k,k", "k, k, k", r#""k", "k""#] {
+        assert_eq!(app.send(pay(key)).await.summary(), "400 invalid-key", "{key}");
+    }
+    assert_eq!(app.send(pay(r#""a,b""#)).await.summary(), "200 2");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_key_that_stands_for_a_missing_value_gets_400() {
+    let app = App::taking(SECOND, layer().require_key(false));
+    let nil_uuid = "00000000-0000-0000-0000-000000000000";
+    for key in [
+        "undefined",
+        r#""undefined""#,
+        "null",
+        "NULL",
+        "None",
+        "nil",
+        "<nil>",
+        "NaN",
+        "[object Object]",
+        nil_uuid,
+    ] {
+        assert_eq!(app.send(pay(key)).await.summary(), "400 invalid-key", "{key}");
+    }
+    assert_eq!(app.send(pay("annulled")).await.summary(), "200 1");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_missing_key_gets_400_or_passes_through_if_keys_are_optional() {
     let without_key = || request("POST", "/pay", &[("customer", "7")], "");
     assert_eq!(App::taking(SECOND, layer()).send(without_key()).await.summary(), "400 missing-key");

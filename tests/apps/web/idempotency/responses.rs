@@ -94,6 +94,25 @@ async fn retryable_statuses_are_not_recorded_unless_configured() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_payment_challenge_is_not_recorded_but_a_declined_card_is() {
+    for (header, body, after_payment) in [
+        ("www-authenticate", "", "200 paid"),
+        ("payment-required", "", "200 paid"),
+        ("x-other", r#"{"x402Version":1,"accepts":[]}"#, "200 paid"),
+        ("x-other", "declined", "402 declined replayed"),
+    ] {
+        let app = App::new(layer(), move |run, _| async move {
+            match run {
+                1 => (StatusCode::PAYMENT_REQUIRED, [(header, "terms")], body).into_response(),
+                _ => "paid".into_response(),
+            }
+        });
+        assert_eq!(app.send(pay("a")).await.status, 402);
+        assert_eq!(app.send(pay("a")).await.summary(), after_payment, "{header} {body}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_request_with_a_corrected_header_runs_the_handler() {
     let router = Router::new().route("/pay", post(async |Json(cents): Json<u32>| cents.to_string()));
     let app = App { router: router.route_layer(layer()), runs: Arc::default() };
