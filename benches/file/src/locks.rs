@@ -23,11 +23,15 @@ async fn connect(url: String) -> LockManager {
 }
 
 /// Acquires and releases locks in one task, and returns the microseconds per lock.
-async fn time_per_lock(request: impl Fn() -> LockRequest + Send + 'static) -> f64 {
+async fn time_per_lock(request: impl Fn() -> LockRequest + Send + 'static, has_once: bool) -> f64 {
     let task = tokio::spawn(async move {
         let (start, mut count) = (Instant::now(), 0);
         while start.elapsed() < TURN {
-            request().acquire().await.expect("a free key").release().await.expect("a release");
+            if has_once {
+                request().acquire_once().await.expect("a free key").complete().await.expect("a record");
+            } else {
+                request().acquire().await.expect("a free key").release().await.expect("a release");
+            }
             count += 1;
         }
         start.elapsed().as_secs_f64() * 1e6 / f64::from(count)
@@ -41,10 +45,11 @@ async fn compare(
     managers: &[LockManager; 2],
     rounds: usize,
     request: fn(&LockManager) -> LockRequest,
+    has_once: bool,
 ) {
     let measure = async |variant: usize| {
         let locks = managers[variant].clone();
-        time_per_lock(move || request(&locks)).await
+        time_per_lock(move || request(&locks), has_once).await
     };
     let [baseline, other] = interleave(rounds, measure).await;
     print(&format!("{}, µs", labels[0]), &baseline, 2);
@@ -56,7 +61,7 @@ pub(crate) async fn single(redis: &RedisServer, rounds: usize) {
     let directory = TempDir::new();
     let managers = [connect(redis.url()).await, connect(directory.lock_url()).await];
     println!("\nAn uncontended lock:");
-    compare(["Redis", "file"], &managers, rounds, |locks| locks.lock("k")).await;
+    compare(["Redis", "file"], &managers, rounds, |locks| locks.lock("k"), false).await;
 }
 
 pub(crate) async fn records(rounds: usize) {
@@ -64,7 +69,15 @@ pub(crate) async fn records(rounds: usize) {
     let directories = [TempDir::new(), TempDir::new()];
     let managers = [connect(directories[0].lock_url()).await, connect(directories[1].lock_url()).await];
     // Copy one record, because syncing each of them would take minutes.
-    managers[1].lock("job").once(HOUR).acquire().await.expect("a job").release().await.expect("a record");
+    managers[1]
+        .lock("job")
+        .once(HOUR)
+        .acquire_once()
+        .await
+        .expect("a job")
+        .complete()
+        .await
+        .expect("a record");
     let records = directories[1].locks().join("records");
     let first_in =
         |folder| fs::read_dir(folder).expect("a folder").next().expect("a file").expect("a name").path();
@@ -78,13 +91,13 @@ pub(crate) async fn records(rounds: usize) {
 
     let labels = ["no records", "100,000 records"];
     println!("\nAn uncontended lock beside completion records:");
-    compare(labels, &managers, rounds, |locks| locks.lock("k")).await;
+    compare(labels, &managers, rounds, |locks| locks.lock("k"), false).await;
     println!("\nAn uncontended lock with a fencing token:");
-    compare(labels, &managers, rounds, |locks| locks.lock("k").fenced()).await;
+    compare(labels, &managers, rounds, |locks| locks.lock("k").fenced(), false).await;
     println!("\nA job with `once`, which stores a record:");
     let job =
         |locks: &LockManager| locks.lock(NEXT_JOB.fetch_add(1, Ordering::Relaxed).to_string()).once(HOUR);
-    compare(labels, &managers, rounds, job).await;
+    compare(labels, &managers, rounds, job, true).await;
 }
 
 pub(crate) async fn crowds(rounds: usize) {
@@ -102,7 +115,7 @@ pub(crate) async fn crowds(rounds: usize) {
             guards.extend(try_join_all((0..holders).map(|_| request(locks).acquire())).await.expect("room"));
         }
         println!("\n{title}:");
-        compare(["beside 100 holders", "beside 9,999 holders"], &managers, rounds, request).await;
+        compare(["beside 100 holders", "beside 9,999 holders"], &managers, rounds, request, false).await;
         for locks in &managers {
             locks.shutdown().await;
         }

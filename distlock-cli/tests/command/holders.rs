@@ -177,7 +177,7 @@ async fn break_ends_the_lease_of_the_holder_that_was_seen_and_of_no_other() {
 async fn the_flags_that_break_suggests_remove_only_the_holder_that_it_showed() {
     let server = RedisServer::start();
     let locks = distlock_core::LockManager::connect(server.url()).await.unwrap();
-    let pay = || locks.lock("payment").once(Duration::from_secs(600)).acquire();
+    let pay = || locks.lock("payment").once(Duration::from_secs(600)).acquire_once();
     let break_with = async |flags: &[&str]| {
         outcome(&mut distlock_at(&server.url(), &[&["break", "payment"], flags].concat())).await
     };
@@ -193,7 +193,7 @@ async fn the_flags_that_break_suggests_remove_only_the_holder_that_it_showed() {
     assert!(stale.status == 64 && !stale.stderr.contains("--yes"), "{}", stale.stderr);
 
     let prompt = break_with(&[]).await;
-    second.release().await.unwrap();
+    second.complete().await.unwrap();
     assert_eq!(break_with(&prompt.suggested_flags()).await.status, 75, "the payment has finished");
     assert!(matches!(pay().await, Err(distlock_core::LockError::AlreadyDone { .. })));
 }

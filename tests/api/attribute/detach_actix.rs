@@ -95,7 +95,7 @@ async fn once_records_only_a_success_although_the_caller_is_gone() {
 
 impl Work {
     /// Only the receiver is not `Send`.
-    #[distributed_lock(key = "work", wait = "1m", once = "1d", replay, detach)]
+    #[distributed_lock(key = "work", wait = "1m", once = "1d", replay, fingerprint = none, detach)]
     async fn receipt(self: Rc<Self>) -> Result<String, LockError> {
         Ok(self.run().await.to_string())
     }

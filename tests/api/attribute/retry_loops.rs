@@ -26,7 +26,7 @@ async fn with_keys(key: &'static str) -> Result<(), LockError> {
     Ok(())
 }
 
-#[distributed_lock(key = key, once = "1h", replay, detach = false)]
+#[distributed_lock(key = key, once = "1h", replay, fingerprint = none, detach = false)]
 async fn replayed(key: &'static str) -> Result<(), LockError> {
     Ok(())
 }

@@ -60,7 +60,7 @@ mod force_unlock {
     #[tokio::test]
     async fn a_job_that_hangs_is_unlocked_and_one_that_has_finished_does_not_run_again() {
         on_each_store(async |locks| {
-            let _hangs = locks.lock("job").once(DAY).acquire().await.unwrap();
+            let _hangs = locks.lock("job").once(DAY).acquire_once().await.unwrap();
             assert!(force_unlock(locks, "job").await.unwrap());
             assert!(run_job(locks).await);
 

@@ -16,7 +16,7 @@ fn synchronous_program() {
     let Ok(url) = env::var(URL_VARIABLE) else { return };
     let locks = LockManager::builder().url(url).ttl(LONG).connect_timeout(TIMEOUT).response_timeout(TIMEOUT);
     let locks = locks.build().unwrap();
-    locks.lock("job").once(LONG).blocking_acquire().unwrap().blocking_release().unwrap();
+    locks.lock("job").once(LONG).blocking_acquire_once().unwrap().blocking_complete().unwrap();
     locks.lock("migrations").blocking_acquire().unwrap().blocking_release().unwrap();
     process::exit(0);
 }
@@ -30,7 +30,7 @@ async fn a_program_that_exits_after_a_blocking_release_leaves_the_key_free(store
     assert!(output.status.success(), "{output:?}");
 
     assert_eq!(holder_of(&locks, "migrations").await, None);
-    let repeated = locks.lock("job").once(LONG).acquire().await;
+    let repeated = locks.lock("job").once(LONG).acquire_once().await;
     assert!(matches!(repeated, Err(LockError::AlreadyDone { .. })), "{repeated:?}");
 }
 

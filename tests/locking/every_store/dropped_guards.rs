@@ -80,8 +80,8 @@ on_every_store!(unfinished_once_work_can_start_again);
 async fn unfinished_once_work_can_start_again(store: Fixture) {
     let request = store.manager("one").await.lock("job").once(LONG);
     assert_no_call_is_skipped(request.clone()).await;
-    request.clone().acquire().await.unwrap().release().await.unwrap();
-    let repeated = request.acquire().await;
+    request.clone().acquire_once().await.unwrap().complete().await.unwrap();
+    let repeated = request.acquire_once().await;
     assert!(matches!(repeated, Err(LockError::AlreadyDone { .. })), "{repeated:?}");
 }
 

@@ -10,10 +10,10 @@ on_every_store!(a_key_logs_the_same_events);
 async fn a_key_logs_the_same_events(store: Fixture) {
     let (recorder, _recording) = Recorder::start();
     let (one, two) = store.two_managers().await;
-    let guard = one.lock("job").once(LONG).acquire().await.unwrap();
+    let guard = one.lock("job").once(LONG).acquire_once().await.unwrap();
     two.lock("job").acquire().await.unwrap_err();
-    guard.release().await.unwrap();
-    two.lock("job").once(LONG).acquire().await.unwrap_err();
+    guard.complete().await.unwrap();
+    two.lock("job").once(LONG).acquire_once().await.unwrap_err();
 
     let guard = one.lock("job").acquire().await.unwrap();
     store.delete("job").await;

@@ -24,16 +24,16 @@ on_every_store!(completed_work_does_not_run_again_even_for_waiters);
 async fn completed_work_does_not_run_again_even_for_waiters(store: Fixture) {
     let (one, two) = store.two_managers().await;
     let three = store.manager("three").await;
-    let guard = one.lock("nightly").once(LONG).acquire().await.unwrap();
+    let guard = one.lock("nightly").once(LONG).acquire_once().await.unwrap();
     let waiters: JoinSet<_> = [&two, &two, &three]
         .map(|locks| runs(locks.lock("nightly").once(LONG).wait(TIMEOUT)))
         .into_iter()
         .collect();
     await_waiters(&one, "nightly", 2).await;
-    guard.release().await.unwrap();
+    guard.complete().await.unwrap();
     assert_eq!(waiters.join_all().await, [false; 3]);
 
-    let error = two.lock("nightly").once(LONG).acquire().await.unwrap_err();
+    let error = two.lock("nightly").once(LONG).acquire_once().await.unwrap_err();
     let LockError::AlreadyDone { holder, .. } = &error else { panic!("{error:?}") };
     assert_eq!(holder.label.as_deref(), Some("one"));
 }

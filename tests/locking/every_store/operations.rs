@@ -14,9 +14,9 @@ on_every_store!(inspect_reports_the_holder_and_then_the_completion_record);
 async fn inspect_reports_the_holder_and_then_the_completion_record(store: Fixture) {
     let (one, two) = store.two_managers().await;
     assert_eq!(two.inspect("job").await.unwrap(), None);
-    let guard = one.lock("job").once(LONG * 10).acquire().await.unwrap();
+    let guard = one.lock("job").once(LONG * 10).acquire_once().await.unwrap();
     let held = two.inspect("job").await.unwrap().unwrap();
-    guard.release().await.unwrap();
+    guard.complete().await.unwrap();
     let done = two.inspect("job").await.unwrap().unwrap();
 
     for (holder, kind, lifetime) in [(held, HolderKind::Exclusive, LONG), (done, HolderKind::Done, LONG * 10)]

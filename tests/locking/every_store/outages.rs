@@ -26,7 +26,7 @@ async fn assert_calls_fail(locks: &LockManager) {
         tokio::join!(
             async { locks.lock("plain").acquire().await.unwrap_err() },
             async { locks.lock("waiting").wait(Duration::from_millis(100)).acquire().await.unwrap_err() },
-            async { locks.lock("once").once(LONG).acquire().await.unwrap_err() },
+            async { locks.lock("once").once(LONG).acquire_once().await.unwrap_err() },
             async { locks.inspect("plain").await.unwrap_err() },
             async { locks.list("").next().await.unwrap().unwrap_err() },
             async { locks.forget("once").await.unwrap_err() },
@@ -57,7 +57,7 @@ on_every_store!(a_waiting_once_call_whose_first_request_times_out_runs_its_work_
 async fn a_waiting_once_call_whose_first_request_times_out_runs_its_work_once(store: Fixture) {
     let (locks, other) = (impatient_manager(&store).await, store.manager("other").await);
     store.pause();
-    let call = tokio::spawn(locks.lock("k").once(LONG).wait(TIMEOUT).acquire());
+    let call = tokio::spawn(locks.lock("k").once(LONG).wait(TIMEOUT).acquire_once());
     // This request is sent later, so it times out later too.
     tokio::task::yield_now().await;
     locks.inspect("k").await.unwrap_err();
@@ -65,8 +65,8 @@ async fn a_waiting_once_call_whose_first_request_times_out_runs_its_work_once(st
     store.resume();
     let guard = call.await.unwrap().unwrap();
     assert!(matches!(other.lock("k").acquire().await, Err(LockError::Busy { .. })));
-    guard.release().await.unwrap();
-    assert!(matches!(other.lock("k").once(LONG).acquire().await, Err(LockError::AlreadyDone { .. })));
+    guard.complete().await.unwrap();
+    assert!(matches!(other.lock("k").once(LONG).acquire_once().await, Err(LockError::AlreadyDone { .. })));
     other.lock("k").wait(TIMEOUT).run(async {}).await.unwrap();
 }
 

@@ -91,7 +91,7 @@ async fn main() {
         // A relative path must keep its meaning.
         env::set_current_dir("/").unwrap();
         locks.lock("k").permits(PERMITS).run(async {}).await?;
-        locks.lock("job").once(LONG).fenced().acquire().await?.release().await
+        locks.lock("job").once(LONG).fenced().acquire_once().await?.complete().await
     };
     match run.await {
         Ok(()) => println!("outcome: ran"),

@@ -66,7 +66,7 @@ async fn keys_never_become_paths() {
     let directory = TempDir::new();
     let locks = builder(&directory).namespace("").connect().await.unwrap();
     for key in ["../../../outside", "a/b", "CON", "con", "\0", ".", &"x".repeat(4096)] {
-        locks.lock(key).once(LONG).acquire().await.unwrap().release().await.unwrap();
+        locks.lock(key).once(LONG).acquire_once().await.unwrap().complete().await.unwrap();
         assert_eq!(locks.inspect(key).await.unwrap().unwrap().key, key);
     }
     assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::any_kind::AcquireAny;
 use distlock::{LockError, LockManager, LockRequest, OnLost, Release};
 
 include!(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/conflicting_options.rs"));
@@ -33,7 +34,7 @@ async fn the_builder_rejects_the_listed_pairs_and_no_others() {
         let locks = LockManager::in_memory();
         let request = if pair.contains(&"keys") { locks.lock_all(["a", "b"]) } else { locks.lock("a") };
         let request = if pair.contains(&"no-wait") { request } else { request.wait(SECOND) };
-        match pair.into_iter().fold(request, with_option).acquire().await {
+        match pair.into_iter().fold(request, with_option).acquire_any().await {
             Ok(_) if !is_rejected => {}
             Err(LockError::Config { reason, .. }) if is_rejected && reason.contains("cannot be combined") => {
             }

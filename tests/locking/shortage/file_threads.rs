@@ -30,7 +30,7 @@ async fn until_idle(threads: usize) {
 in_child_on!(file: fenced_calls_without_a_thread_fail_and_later_calls_work);
 async fn fenced_calls_without_a_thread_fail_and_later_calls_work(url: &str) {
     let (locks, threads) = started(url).await;
-    locks.lock("earlier job").once(LONG).acquire().await.unwrap().release().await.unwrap();
+    locks.lock("earlier job").once(LONG).acquire_once().await.unwrap().complete().await.unwrap();
     until_idle(threads).await;
 
     let shortage = Shortage::of_threads();
@@ -40,28 +40,28 @@ async fn fenced_calls_without_a_thread_fail_and_later_calls_work(url: &str) {
     }
     drop(shortage);
     locks.lock("0").fenced().wait(TIMEOUT).run(async {}).await.unwrap();
-    locks.lock("job").once(LONG).acquire().await.unwrap().release().await.unwrap();
+    locks.lock("job").once(LONG).acquire_once().await.unwrap().complete().await.unwrap();
 }
 
 in_child_on!(file: a_job_that_ends_without_a_thread_is_recorded_afterwards);
 async fn a_job_that_ends_without_a_thread_is_recorded_afterwards(url: &str) {
     let (locks, threads) = started(url).await;
-    let job = locks.lock("job").once(LONG).acquire().await.unwrap();
+    let job = locks.lock("job").once(LONG).acquire_once().await.unwrap();
     until_idle(threads).await;
 
     let shortage = Shortage::of_threads();
-    let (recorded, ()) = tokio::join!(biased; job.release(), async {
+    let (recorded, ()) = tokio::join!(biased; job.complete(), async {
         sleep(A_WHILE).await;
         drop(shortage);
     });
     recorded.unwrap();
-    let again = locks.lock("job").once(LONG).acquire().await;
+    let again = locks.lock("job").once(LONG).acquire_once().await;
     assert!(matches!(again, Err(LockError::AlreadyDone { .. })), "{again:?}");
 }
 
 /// Starts jobs, whose checks for disk space take as many threads as they can get.
 async fn start_jobs(locks: &LockManager, count: usize) -> Vec<LockGuard> {
-    join_all((0..count).map(async |job| locks.lock(job.to_string()).once(LONG).acquire().await.unwrap()))
+    join_all((0..count).map(async |job| locks.lock(job.to_string()).once(LONG).acquire_once().await.unwrap()))
         .await
 }
 
@@ -70,18 +70,18 @@ async fn assert_recorded(locks: &LockManager, jobs: Vec<LockGuard>) {
     let count = jobs.len();
     let arrivals = async {
         for later in count.. {
-            drop(locks.lock(later.to_string()).once(LONG).acquire().await.unwrap());
+            drop(locks.lock(later.to_string()).once(LONG).acquire_once().await.unwrap());
             sleep(A_WHILE).await;
         }
     };
     tokio::select! {
-        ended = in_time(TIMEOUT * 3, join_all(jobs.into_iter().map(LockGuard::release))) => {
+        ended = in_time(TIMEOUT * 3, join_all(jobs.into_iter().map(LockGuard::complete))) => {
             ended.into_iter().for_each(Result::unwrap);
         }
         () = arrivals => {}
     }
     for job in 0..count {
-        let again = locks.lock(job.to_string()).once(LONG).acquire().await;
+        let again = locks.lock(job.to_string()).once(LONG).acquire_once().await;
         assert!(matches!(again, Err(LockError::AlreadyDone { .. })), "{again:?}");
     }
 }

@@ -37,7 +37,7 @@ const PAYMENT: Record = Record {
 };
 
 async fn report(locks: &LockManager, key: &str) -> Result<(), LockError> {
-    locks.lock(key).once(DAY).acquire().await?.release().await
+    locks.lock(key).once(DAY).acquire_once().await?.complete().await
 }
 
 async fn pay(locks: &LockManager, cents: u64, receipt: &str) -> Result<String, LockError> {

@@ -232,7 +232,7 @@ async fn once_on_a_held_key_reports_the_holder_in_one_round_trip() {
     let (locks, rival) = (manager(trips.url()).await, manager(server.url()).await);
     let _held = rival.lock("k").acquire().await.unwrap();
     trips.reset().await;
-    let busy = locks.lock("k").once(SECOND).acquire().await.unwrap_err();
+    let busy = locks.lock("k").once(SECOND).acquire_once().await.unwrap_err();
     assert!(
         matches!(busy, distlock::LockError::Busy { holder: Some(_), remaining: Some(_), .. }),
         "{busy:?}"

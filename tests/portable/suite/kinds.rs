@@ -146,7 +146,8 @@ async fn a_repeated_call_gets_the_first_result() {
     let runs = Cell::new(0);
     for locks in [one, other] {
         let work = async { Ok::<_, Infallible>(runs.replace(runs.get() + 1)) };
-        let outcome = locks.lock("k").once(LONG).replay().run_once(work).await.unwrap().unwrap();
+        let outcome =
+            locks.lock("k").once(LONG).replay().without_fingerprint().run_once(work).await.unwrap().unwrap();
         assert_eq!(outcome.value, 0);
     }
     assert_eq!(runs.get(), 1);

@@ -69,7 +69,9 @@ impl Service {
             Kind::Fenced => lock(caller).fenced().run(work).await.map(drop),
             Kind::Once => lock(caller).once(WINDOW).run_once(work).await.map(drop),
             Kind::FencedOnce => lock(caller).fenced().once(WINDOW).run_once(work).await.map(drop),
-            Kind::Replay => lock(caller).once(WINDOW).replay().run_once(work).await.map(drop),
+            Kind::Replay => {
+                lock(caller).once(WINDOW).replay().without_fingerprint().run_once(work).await.map(drop)
+            }
             Kind::DetachedOnce => detached_once(self.clone(), caller).await,
             Kind::Semaphore => lock(caller).permits(5).run(work).await.map(drop),
             Kind::Reader => lock(caller / 10).shared().run(work).await.map(drop),

@@ -40,12 +40,12 @@ async fn assert_calls_recover(cluster: &RedisCluster, locks: &LockManager, name:
 async fn a_job_is_recorded_after_its_former_primary_restarts_without_the_acl_user() {
     let mut cluster = stable_with_replicas().await;
     let (locks, name) = manager_and_key(&cluster).await;
-    let job = locks.lock(&name).once(HOUR).acquire().await.unwrap();
+    let job = locks.lock(&name).once(HOUR).acquire_once().await.unwrap();
     fail_over(&cluster).await;
     cluster.servers_mut()[PRIMARY].restart();
     cluster.settled().await;
-    in_time(MINUTE, job.release()).await.unwrap();
-    assert_already_done(&locks.lock(&name).once(HOUR).acquire().await);
+    in_time(MINUTE, job.complete()).await.unwrap();
+    assert_already_done(&locks.lock(&name).once(HOUR).acquire_once().await);
 }
 
 #[tokio::test]

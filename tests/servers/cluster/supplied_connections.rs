@@ -37,7 +37,7 @@ async fn manager(connection: impl ConnectionLike + Clone + Send + Sync + 'static
 }
 
 async fn run_job(locks: &LockManager, name: &str) {
-    locks.lock(name).once(HOUR).acquire().await.unwrap().release().await.unwrap();
+    locks.lock(name).once(HOUR).acquire_once().await.unwrap().complete().await.unwrap();
 }
 
 #[track_caller]
@@ -90,14 +90,14 @@ impl Scene {
 async fn a_waiting_or_fenced_call_finds_a_record_that_the_replica_lacks() {
     let scene @ Scene { cluster, locks, name, .. } = &Scene::start().await;
     scene.stop_replication().await;
-    let job = connect(cluster).await.lock(name).once(HOUR).ttl(HOUR).acquire().await.unwrap();
+    let job = connect(cluster).await.lock(name).once(HOUR).ttl(HOUR).acquire_once().await.unwrap();
     let attempts = || cluster.servers()[PRIMARY].calls(&["set"]);
     let before = attempts().await;
-    let waiter = tokio::spawn(locks.lock(name).once(HOUR).wait(MINUTE).acquire());
+    let waiter = tokio::spawn(locks.lock(name).once(HOUR).wait(MINUTE).acquire_once());
     eventually(SOON, async || attempts().await > before).await;
-    job.release().await.unwrap();
+    job.complete().await.unwrap();
     assert_already_done(&waiter.await.unwrap());
-    assert_already_done(&locks.lock(name).once(HOUR).fenced().acquire().await);
+    assert_already_done(&locks.lock(name).once(HOUR).fenced().acquire_once().await);
 }
 
 #[tokio::test]
@@ -116,7 +116,7 @@ async fn a_forgotten_job_runs_although_the_replica_has_its_record() {
     wait_for_replication(cluster).await;
     scene.stop_replication().await;
     assert!(locks.forget(name).await.unwrap());
-    locks.lock(name).once(HOUR).fenced().acquire().await.unwrap().release().await.unwrap();
+    locks.lock(name).once(HOUR).fenced().acquire_once().await.unwrap().complete().await.unwrap();
 }
 
 async fn wait_for_replication(cluster: &RedisCluster) {
@@ -184,7 +184,7 @@ async fn a_job_is_not_repeated_if_the_primary_fails_right_after_the_grant() {
     let barrier = Arc::new(Barrier::new(2));
     let locks =
         manager(PausedAcquire { connection: scene.connection.clone(), barrier: barrier.clone() }).await;
-    let call = tokio::spawn(locks.lock(&scene.name).once(HOUR).fenced().acquire());
+    let call = tokio::spawn(locks.lock(&scene.name).once(HOUR).fenced().acquire_once());
     pause(&barrier, run_job(&scene.locks, &scene.name)).await;
     pause(&barrier, scene.kill_primary()).await;
     assert_transient(&in_time(MINUTE, call).await.unwrap());
@@ -212,10 +212,10 @@ async fn records_and_holders_are_read_if_the_server_denies_scripts() {
     for server in cluster.servers() {
         server.command::<()>(&["ACL", "SETUSER", "default", "-eval", "-evalsha"]).await;
     }
-    assert_already_done(&locks.lock("job").once(HOUR).acquire().await);
+    assert_already_done(&locks.lock("job").once(HOUR).acquire_once().await);
     let busy = locks.lock("held").acquire().await;
     assert!(matches!(busy, Err(LockError::Busy { holder: Some(_), .. })), "{busy:?}");
-    let _new = locks.lock("new").once(HOUR).acquire().await.unwrap();
+    let _new = locks.lock("new").once(HOUR).acquire_once().await.unwrap();
 }
 
 #[tokio::test]
@@ -223,17 +223,17 @@ async fn a_job_is_recorded_if_the_connections_retries_end_in_a_failover() {
     let mut cluster = stable_with_replicas().await;
     let locks = manager(open(client(&cluster).retries(2)).await).await;
     let name = cluster.name_at("job-", PRIMARY).await;
-    let job = locks.lock(&name).once(HOUR).acquire().await.unwrap();
+    let job = locks.lock(&name).once(HOUR).acquire_once().await.unwrap();
     wait_for_replication(&cluster).await;
     cluster.servers_mut()[PRIMARY].stop();
-    let released = tokio::spawn(job.release());
+    let released = tokio::spawn(job.complete());
     // The connection tries random nodes. Wait for more redirects than its own three attempts can cause.
     let redirects = || join_all(cluster.servers()[PRIMARY + 1..].iter().map(|node| node.errors("MOVED")));
     eventually(SOON, async || released.is_finished() || redirects().await.iter().sum::<u64>() > 3).await;
     cluster.servers()[REPLICA].command::<()>(&["CLUSTER", "FAILOVER", "TAKEOVER"]).await;
     in_time(MINUTE, released).await.unwrap().unwrap();
     cluster.replaced(PRIMARY).await;
-    assert_already_done(&connect(&cluster).await.lock(&name).once(HOUR).acquire().await);
+    assert_already_done(&connect(&cluster).await.lock(&name).once(HOUR).acquire_once().await);
 }
 
 async fn move_slot_of(cluster: &RedisCluster, key: &str) {
@@ -249,10 +249,10 @@ async fn move_slot_of(cluster: &RedisCluster, key: &str) {
 async fn a_job_is_recorded_if_the_connections_retries_end_in_a_migration() {
     let cluster = own().await;
     let locks = manager(open(client(&cluster)).await).await;
-    let job = locks.lock("job").once(HOUR).acquire().await.unwrap();
+    let job = locks.lock("job").once(HOUR).acquire_once().await.unwrap();
     move_slot_of(&cluster, "lock:job").await;
-    in_time(SOON, job.release()).await.unwrap();
-    assert_already_done(&connect(&cluster).await.lock("job").once(HOUR).acquire().await);
+    in_time(SOON, job.complete()).await.unwrap();
+    assert_already_done(&connect(&cluster).await.lock("job").once(HOUR).acquire_once().await);
 }
 
 #[tokio::test]

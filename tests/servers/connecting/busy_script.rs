@@ -30,21 +30,21 @@ async fn a_job_is_recorded_and_a_standby_keeps_waiting_although_select_is_reject
     let url = format!("{}1", proxy.url());
     let (locks, standby) = (lazy(&url), lazy(&url));
     let job = || locks.lock("job").once(Duration::from_secs(600));
-    let running = job().acquire().await.unwrap();
+    let running = job().acquire_once().await.unwrap();
 
     let mut admin = start_endless_script(&server).await;
     proxy.cut();
     assert_eq!(fault(&lazy(&url)).await, StoreErrorKind::Unavailable);
 
     let rejected = proxy.accepted();
-    let ending = tokio::spawn(running.release());
+    let ending = tokio::spawn(running.complete());
     let waiting = tokio::spawn(standby.lock("job").wait_forever().acquire());
     eventually(SOON, async || proxy.accepted() > rejected + 8).await;
     cmd("SCRIPT").arg("KILL").exec_async(&mut admin).await.unwrap();
 
     in_time(SOON, ending).await.unwrap().unwrap();
     in_time(SOON, waiting).await.unwrap().unwrap().release().await.unwrap();
-    assert!(matches!(job().acquire().await, Err(LockError::AlreadyDone { .. })));
+    assert!(matches!(job().acquire_once().await, Err(LockError::AlreadyDone { .. })));
 }
 
 #[tokio::test]

@@ -129,7 +129,7 @@ async fn work_that_ends_during_any_error_of_the_provider_is_recorded() {
         };
         let (worked, failed) = tokio::join!(work, recovery);
         worked.unwrap().unwrap();
-        let repeated = job().acquire().await;
+        let repeated = job().acquire_once().await;
         assert!(matches!(repeated, Err(LockError::AlreadyDone { .. })), "{kind:?}: {repeated:?}");
         let Err(LockError::Store { source, .. }) = failed else { panic!("{kind:?}: {failed:?}") };
         assert!(

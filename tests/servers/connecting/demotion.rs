@@ -8,6 +8,7 @@ use futures_util::future::try_join_all;
 use test_support::{Proxy, RedisServer, eventually};
 
 use super::{SOON, acl::add_user_of_the_manual, fault, works};
+use crate::any_kind::AcquireAny;
 use crate::long_timeouts;
 
 /// A TTL whose first renewal is not due during a test.
@@ -73,7 +74,7 @@ async fn the_first_acquire_of_each_kind_reaches_the_new_primary() {
     }
     deployment.fail_over().await;
     for request in requests {
-        request.acquire().await.unwrap().release().await.unwrap();
+        request.acquire_any().await.unwrap().release().await.unwrap();
     }
 }
 
@@ -136,7 +137,7 @@ async fn a_completion_record_is_stored_and_deleted_on_the_new_primary() {
             Ok::<_, LockError>(())
         };
         job().run_once(work).await.unwrap().unwrap();
-        assert!(matches!(job().acquire().await, Err(LockError::AlreadyDone { .. })));
+        assert!(matches!(job().acquire_once().await, Err(LockError::AlreadyDone { .. })));
         deployment.fail_over().await;
         assert!(locks.forget("job").await.unwrap());
     }
@@ -190,7 +191,7 @@ async fn a_server_that_stays_read_only_costs_one_connection_for_each_call() {
         for _ in 0..10 {
             assert_eq!(fault(&locks).await, StoreErrorKind::ReadOnly);
             assert_eq!(
-                kind(locks.lock("job").once(HOUR).acquire().await.map(drop)),
+                kind(locks.lock("job").once(HOUR).acquire_once().await.map(drop)),
                 StoreErrorKind::ReadOnly
             );
         }
@@ -206,7 +207,7 @@ async fn a_call_that_reads_first_costs_two_connections_to_an_undetected_replica(
     let locks = connect(&without_info).await;
     deployment.primary.demote().await;
     for _ in 0..20 {
-        let call = locks.lock("job").once(HOUR).fenced().acquire();
+        let call = locks.lock("job").once(HOUR).fenced().acquire_once();
         assert_eq!(kind(call.await.map(drop)), StoreErrorKind::ReadOnly);
     }
     assert_eq!(deployment.balancer.accepted(), 40);

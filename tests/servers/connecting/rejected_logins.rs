@@ -36,7 +36,7 @@ fn assert_refused<T: std::fmt::Debug>(result: &Result<T, LockError>) {
 /// The first call can share its attempt to connect with a pending record. By the second, that record has been rejected.
 async fn assert_waiting_calls_fail(locks: &LockManager) {
     for _ in 0..2 {
-        assert_refused(&in_time(SOON, locks.lock("other").once(HOUR).wait_forever().acquire()).await);
+        assert_refused(&in_time(SOON, locks.lock("other").once(HOUR).wait_forever().acquire_once()).await);
     }
 }
 
@@ -46,8 +46,8 @@ async fn is_recorded(locks: &LockManager) -> bool {
 
 /// Finishes a call with `replay` and a guard with `once` after `reject`, and checks that `accept` lets both be recorded.
 async fn work_is_recorded(locks: &LockManager, reject: impl Future, accept: impl Future) {
-    let job = locks.lock("job").once(HOUR).acquire().await.unwrap();
-    let pay = || locks.lock("payment").once(HOUR).wait(SOON).replay();
+    let job = locks.lock("job").once(HOUR).acquire_once().await.unwrap();
+    let pay = || locks.lock("payment").once(HOUR).wait(SOON).replay().without_fingerprint();
     let (has_finished, finished) = oneshot::channel();
     let payment = pay().run_once(async {
         reject.await;
@@ -55,7 +55,7 @@ async fn work_is_recorded(locks: &LockManager, reject: impl Future, accept: impl
     });
     let (paid, released) = tokio::join!(Box::pin(payment), async {
         finished.await.unwrap();
-        let released = tokio::spawn(job.release());
+        let released = tokio::spawn(job.complete());
         assert_waiting_calls_fail(locks).await;
         accept.await;
         released.await.unwrap()
@@ -69,12 +69,12 @@ async fn work_is_recorded(locks: &LockManager, reject: impl Future, accept: impl
 
 /// Finishes a job after `revoke`, and advances the clock until that job returns.
 async fn job_returns_after_the_retry_window(locks: &LockManager, revoke: impl Future) {
-    let job = locks.lock("job").once(HOUR).acquire().await.unwrap();
+    let job = locks.lock("job").once(HOUR).acquire_once().await.unwrap();
     revoke.await;
     // Otherwise the record could fail on the old connection first, and start its window late.
     assert_waiting_calls_fail(locks).await;
     let finished = Instant::now();
-    let released = tokio::spawn(async move { (job.release().await, finished.elapsed()) });
+    let released = tokio::spawn(async move { (job.complete().await, finished.elapsed()) });
     for seconds in [15, 10, 5] {
         assert_waiting_calls_fail(locks).await;
         time::pause();
@@ -190,10 +190,10 @@ mod redis {
     async fn a_rejected_command_ends_the_attempts_even_on_a_new_connection() {
         let server = start().await;
         let locks = connect_as_app(&server.url()).await;
-        let job = locks.lock("job").once(HOUR).acquire().await.unwrap();
+        let job = locks.lock("job").once(HOUR).acquire_once().await.unwrap();
         server.command::<()>(&["ACL", "SETUSER", "app", "resetkeys"]).await;
         server.close_connections().await;
-        assert_refused(&in_time(SOON, job.release()).await);
+        assert_refused(&in_time(SOON, job.complete()).await);
         add_user(&server, "app").await;
         // This would wait for a late record.
         locks.drain(HOUR).await;
@@ -261,8 +261,8 @@ mod postgres {
     async fn a_rejected_statement_ends_the_attempts() {
         let server = start().await;
         let locks = connect_as_app(&server.url()).await;
-        let job = locks.lock("job").once(HOUR).acquire().await.unwrap();
+        let job = locks.lock("job").once(HOUR).acquire_once().await.unwrap();
         server.execute("REVOKE INSERT ON distlock.completions FROM app").await;
-        assert_refused(&in_time(SOON, job.release()).await);
+        assert_refused(&in_time(SOON, job.complete()).await);
     }
 }

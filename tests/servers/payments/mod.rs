@@ -76,13 +76,13 @@ fn manager(url: &str) -> LockManager {
 
 /// Returns whether the payment was charged by this call.
 async fn pay(locks: &LockManager, key: &str) -> bool {
-    let guard = match locks.lock(key).once(WINDOW).wait(TIMEOUT).acquire().await {
+    let guard = match locks.lock(key).once(WINDOW).wait(TIMEOUT).acquire_once().await {
         Ok(guard) => guard,
         Err(LockError::AlreadyDone { .. }) => return false,
         Err(error) => panic!("{key}: {error}"),
     };
     sleep(Duration::from_millis(10)).await;
     // As in a service, the customer gets the receipt even if the record was not confirmed.
-    let _ = guard.release().await;
+    let _ = guard.complete().await;
     true
 }

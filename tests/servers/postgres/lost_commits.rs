@@ -16,7 +16,7 @@ use super::{
 };
 
 async fn acquire_once(locks: &LockManager, name: &str) -> LockGuard {
-    locks.lock(name).once(LONG).acquire().await.unwrap()
+    locks.lock(name).once(LONG).acquire_once().await.unwrap()
 }
 
 /// How a function passes its completion record to the transaction.
@@ -84,7 +84,7 @@ async fn after_done_ticket_a_success_without_a_commit_is_not_recorded() {
         transaction.0.batch_execute("SAVEPOINT early").await.unwrap();
         transaction.done(&lock.done_ticket()).await.unwrap();
         transaction.0.batch_execute(ending).await.unwrap();
-        lock.release().await.unwrap();
+        lock.complete().await.unwrap();
         assert_eq!(db.count("distlock.completions").await, 0, "{ending}");
     }
 }
@@ -102,7 +102,7 @@ async fn a_ticket_cannot_commit_done_again_after_the_library_has_stored_the_reco
     let lock = acquire_once(&db.locks, "job").await;
     let ticket = lock.ticket();
     db.sql.execute("SELECT distlock.done($1)", &[&ticket]).await.unwrap();
-    lock.release().await.unwrap();
+    lock.complete().await.unwrap();
     assert_eq!(sqlstate(db.sql.execute("SELECT distlock.done($1)", &[&ticket]).await), "23505");
 }
 
@@ -202,8 +202,8 @@ async fn a_caller_does_not_record_a_replayed_result_that_a_failover_has_lost() {
     retry(locks, url, "").await.unwrap();
     order.run(retry(locks, url, "")).await.unwrap().unwrap();
     pair.fail_over().await;
-    order.release().await.unwrap_err();
-    acquire_once(locks, "order").await.release().await.unwrap();
+    order.complete().await.unwrap_err();
+    acquire_once(locks, "order").await.complete().await.unwrap();
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -285,7 +285,7 @@ async fn checked_work_is_only_recorded_if_a_restart_cannot_have_lost_it() {
             (unchecked, true),
         ] {
             let name = lock.key().to_owned();
-            assert_eq!(lock.release().await.is_ok(), is_recorded, "{name} after {interruption:?}");
+            assert_eq!(lock.complete().await.is_ok(), is_recorded, "{name} after {interruption:?}");
             assert_eq!(db.locks.inspect(&name).await.unwrap().is_some(), is_recorded, "{name}");
         }
     }
@@ -301,7 +301,7 @@ async fn a_restart_prevents_the_record_of_a_caller_whose_callee_has_used_done_ti
     };
     caller.run(callee).await.unwrap();
     Interruption::Crash.happen(&mut db.server).await;
-    let error = caller.release().await.unwrap_err();
+    let error = caller.complete().await.unwrap_err();
     assert!(format!("{error:?}").contains("restarted or changed"), "{error:?}");
     assert_eq!(db.locks.inspect("caller").await.unwrap(), None);
 }
@@ -310,10 +310,10 @@ async fn a_restart_prevents_the_record_of_a_caller_whose_callee_has_used_done_ti
 async fn a_job_that_is_cancelled_after_a_checked_chunk_is_not_recorded() {
     let db = Database::start().await;
     // The server keeps the lease after `max_hold`, so it would accept the record.
-    let job = db.locks.lock("job").once(LONG).max_hold(Duration::from_secs(1)).acquire().await.unwrap();
+    let job = db.locks.lock("job").once(LONG).max_hold(Duration::from_secs(1)).acquire_once().await.unwrap();
     db.check(&job.ticket()).await.unwrap();
     in_time(SOON, job.lost()).await;
-    job.release().await.unwrap_err();
+    job.complete().await.unwrap_err();
     assert_eq!(db.count("distlock.completions").await, 0);
 }
 
@@ -385,7 +385,7 @@ async fn a_restart_between_two_chunks_only_prevents_the_record_of_asynchronous_c
         for (chunk, job, is_recorded) in jobs {
             chunk.commit(&db.locks, &job, &url, "SET LOCAL synchronous_commit = on").await;
             let name = job.key().to_owned();
-            assert_eq!(job.release().await.is_ok(), is_recorded, "{name}, by default {default}");
+            assert_eq!(job.complete().await.is_ok(), is_recorded, "{name}, by default {default}");
             assert_eq!(db.locks.inspect(&name).await.unwrap().is_some(), is_recorded, "{name}");
         }
     }
@@ -402,7 +402,7 @@ async fn a_failover_between_two_chunks_prevents_the_record() {
     pair.fail_over().await;
     for (chunk, job) in jobs {
         chunk.commit(&pair.locks, &job, &pair.url, AS_CONFIGURED).await;
-        let error = job.release().await.unwrap_err();
+        let error = job.complete().await.unwrap_err();
         assert!(format!("{error:?}").contains("restarted or changed"), "{chunk:?}: {error:?}");
     }
     assert_eq!(pair.writes().await, 3, "the failover loses each job's first chunk");

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use distlock::{LockError, LockGuard, LockManager, distributed_lock};
+use futures_util::future::LocalBoxFuture;
 use futures_util::future::join_all;
 use test_support::{PostgresServer, Proxy, in_time};
 use tokio_postgres::{Client, IsolationLevel, Transaction};
@@ -46,6 +47,17 @@ async fn pay(
     credit(locks, client, lock, level, way, slow_work).await
 }
 
+/// The same without `once`, which `check` rejects.
+#[distributed_lock(key = "payment", locks = locks, guard = lock)]
+async fn pay_without_record(
+    locks: &LockManager,
+    client: &mut Client,
+    level: IsolationLevel,
+    slow_work: impl Future<Output = ()>,
+) -> Result<(), Error> {
+    credit(locks, client, lock, level, Way::Check, slow_work).await
+}
+
 #[distributed_lock(key = "account", locks = locks, wait = "1m", guard = account)]
 async fn credit(
     locks: &LockManager,
@@ -76,7 +88,11 @@ async fn credit(
 #[tokio::test]
 async fn a_payment_cannot_commit_after_a_force_unlock_before_its_snapshot() {
     let db = Database::start().await;
-    let (mut client, other, mut payments) = (db.server.client().await, db.manager().await, 0);
+    let (mut client, other, mut payments, mut records) = (db.server.client().await, db.manager().await, 0, 0);
+    let mut pay = async |level, way, slow_work: LocalBoxFuture<'_, ()>| match way {
+        Way::Check => Box::pin(pay_without_record(&db.locks, &mut client, level, slow_work)).await,
+        _ => Box::pin(pay(&db.locks, &mut client, level, way, slow_work)).await,
+    };
     for level in LEVELS {
         for way in [Way::Commit, Way::CommitDone, Way::Check, Way::TicketOfEachGuard] {
             let mut next_holder = None;
@@ -84,7 +100,7 @@ async fn a_payment_cannot_commit_after_a_force_unlock_before_its_snapshot() {
                 db.break_lock("account").await;
                 next_holder = Some(other.lock("account").acquire().await.unwrap());
             };
-            match (way, Box::pin(pay(&db.locks, &mut client, level, way, lose_account)).await) {
+            match (way, pay(level, way, Box::pin(lose_account)).await) {
                 (Way::TicketOfEachGuard, Err(Error::Postgres(error))) => {
                     assert_eq!(sqlstate::<()>(Err(error)), LOST);
                 }
@@ -93,12 +109,13 @@ async fn a_payment_cannot_commit_after_a_force_unlock_before_its_snapshot() {
             }
             assert_eq!(
                 (db.count("writes").await, db.count("distlock.completions").await),
-                (payments, payments)
+                (payments, records)
             );
 
             drop(next_holder);
-            Box::pin(pay(&db.locks, &mut client, level, way, async {})).await.unwrap();
+            pay(level, way, Box::pin(async {})).await.unwrap();
             payments += 1;
+            records += i64::from(!matches!(way, Way::Check));
         }
     }
 }

@@ -13,7 +13,7 @@ use super::{
 async fn committed_job(db: &Database) -> (Proxy, LockManager, LockGuard) {
     let proxy = Proxy::to(db.server.port()).await;
     let locks = manager_at(&PostgresServer::url_at(proxy.port())).await;
-    let job = locks.lock("job").once(LONG).acquire().await.unwrap();
+    let job = locks.lock("job").once(LONG).acquire_once().await.unwrap();
     let mut client = db.server.client().await;
     job.commit_done(client.transaction().await.unwrap(), ()).await.unwrap();
     (proxy, locks, job)
@@ -25,7 +25,7 @@ async fn a_release_whose_reply_is_lost_does_not_report_a_lost_lock() {
     let (proxy, _locks, job) = committed_job(&db).await;
     let breakpoint = Breakpoint::at(&db, "BEFORE DELETE").await;
     breakpoint.enable().await;
-    let release = tokio::spawn(job.release());
+    let release = tokio::spawn(job.complete());
     breakpoint.reached().await;
     proxy.let_replies_flow(false);
     breakpoint.resume().await;
@@ -44,7 +44,7 @@ async fn a_waiter_gets_the_key_although_the_verification_was_resent() {
     eventually(SOON, async || db.locks.inspect("job").await.unwrap().unwrap().waiters == Some(1)).await;
     locks.inspect("job").await.unwrap();
     proxy.let_requests_flow(false);
-    let mut release = Box::pin(job.release());
+    let mut release = Box::pin(job.complete());
     assert!((&mut release).now_or_never().is_none());
     eventually(SOON, async || !proxy.requests_held_back().is_empty()).await;
     proxy.cut();

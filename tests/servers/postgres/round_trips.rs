@@ -8,7 +8,7 @@ use super::{
     database::Database,
 };
 
-#[distributed_lock(key = "payment:{key}", locks = locks, once = "24h", wait = "10s", replay, guard = lock)]
+#[distributed_lock(key = "payment:{key}", locks = locks, once = "24h", wait = "10s", replay, fingerprint = none, guard = lock)]
 async fn pay(locks: &LockManager, connection: &mut PgConnection, key: u32) -> Result<i32, Error> {
     let mut tx = connection.begin().await?;
     let number = insert(&mut tx, "").await?.number;

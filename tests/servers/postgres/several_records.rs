@@ -20,7 +20,7 @@ async fn recorded(db: &Database) -> Vec<String> {
 }
 
 /// Fails after its commit, so only the transaction can have stored a record.
-#[distributed_lock(key = "request:{request}", locks = locks, once = "1h", replay, guard = lock)]
+#[distributed_lock(key = "request:{request}", locks = locks, once = "1h", replay, fingerprint = none, guard = lock)]
 #[distributed_lock(key = "order", locks = locks, once = "30d", replay = "{cents}")]
 async fn pay(
     locks: &LockManager,
@@ -52,15 +52,15 @@ async fn an_order_is_not_paid_again_under_a_new_idempotency_key() {
 }
 
 /// `()` has the same JSON as `None`.
-#[distributed_lock(key = "order", locks = locks, once = "1h", replay)]
-#[distributed_lock(key = "request", locks = locks, once = "1h", guard = lock)]
+#[distributed_lock(key = "order", locks = locks, once = "1h", done_if = Result::is_ok, replay, fingerprint = none)]
+#[distributed_lock(key = "request", locks = locks, once = "1h", done_if = Result::is_ok, guard = lock)]
 async fn commits_another_type(locks: &LockManager, pool: &PgPool, fails: bool) -> Result<Option<u32>, Error> {
     lock.commit_done(pool.begin().await?, ()).await?;
     if fails { Err(Error::Failed) } else { Ok(Some(7)) }
 }
 
-#[distributed_lock(key = "order", locks = locks, once = "1h", replay, max_replay_bytes = 2)]
-#[distributed_lock(key = "request", locks = locks, once = "1h", replay, guard = lock)]
+#[distributed_lock(key = "order", locks = locks, once = "1h", replay, fingerprint = none, max_replay_bytes = 2)]
+#[distributed_lock(key = "request", locks = locks, once = "1h", replay, fingerprint = none, guard = lock)]
 async fn commits_too_much(locks: &LockManager, pool: &PgPool) -> Result<u32, Error> {
     lock.commit_done(pool.begin().await?, 995_u32).await?;
     Err(Error::Failed)

@@ -46,22 +46,22 @@ async fn variant_without_from() -> Result<u64, ApiError> {
 
 struct Receipt;
 
-#[distributed_lock(key = "k", once = "1d", replay, detach = false)]
+#[distributed_lock(key = "k", once = "1d", replay, fingerprint = none, detach = false)]
 async fn result_that_cannot_be_kept() -> Result<Receipt, LockError> {
     Ok(Receipt)
 }
 
-#[distributed_lock(key = "k", once = "1d", replay, on_error = |_| 1, detach = false)]
+#[distributed_lock(key = "k", once = "1d", replay, fingerprint = none, on_error = |_| 1, detach = false)]
 async fn return_type_that_cannot_be_kept() -> u64 {
     1
 }
 
-#[distributed_lock(key = "k", once = "1d", replay, detach = false)]
+#[distributed_lock(key = "k", once = "1d", replay, fingerprint = none, detach = false)]
 async fn json_cannot_be_kept() -> Result<axum::Json<u64>, LockError> {
     Ok(axum::Json(1))
 }
 
-#[distributed_lock(key = "k", once = "1d", replay, on_error = axum::response::IntoResponse::into_response, detach = false)]
+#[distributed_lock(key = "k", once = "1d", replay, fingerprint = none, on_error = axum::response::IntoResponse::into_response, detach = false)]
 async fn response_cannot_be_kept() -> axum::response::Response {
     axum::response::Response::default()
 }

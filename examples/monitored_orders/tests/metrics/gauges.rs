@@ -138,12 +138,12 @@ fn work_that_is_done_already_and_work_without_a_note_are_counted() {
     with_exporter(async |read| {
         let locks = LockManager::in_memory();
         let lock = || locks.lock("k").template("once").once(SECOND * 9).wait(SECOND).max_hold(SECOND);
-        let late = lock().acquire().await.unwrap();
+        let late = lock().acquire_once().await.unwrap();
         sleep(SECOND * 2).await;
-        late.release().await.unwrap_err();
+        late.complete().await.unwrap_err();
         assert_eq!(read("distlock_not_marked_total{template=\"once\"}"), Some(1.0));
-        lock().acquire().await.unwrap().release().await.unwrap();
-        lock().acquire().await.unwrap_err();
+        lock().acquire_once().await.unwrap().complete().await.unwrap();
+        lock().acquire_once().await.unwrap_err();
         assert_eq!(read("distlock_already_done_total{template=\"once\"}"), Some(1.0));
         assert_eq!(read("distlock_held{template=\"once\"}"), Some(0.0));
     });

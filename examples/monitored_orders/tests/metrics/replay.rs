@@ -15,7 +15,12 @@ fn a_result_that_cannot_be_replayed_is_counted_when_it_is_written_and_when_it_is
         // The first value is fine, the second does not deserialise, and the third is too large.
         for (key, value) in [("a", 1.0), ("b", f64::NAN), ("c", 1.234_567_89)] {
             for _ in 0..3 {
-                let request = locks.lock(key).template("t").once(Duration::from_secs(60)).replay();
+                let request = locks
+                    .lock(key)
+                    .template("t")
+                    .once(Duration::from_secs(60))
+                    .replay()
+                    .without_fingerprint();
                 let _ = request.max_replay_bytes(5).run_once(async { Ok::<_, ()>(value) }).await;
             }
         }

@@ -240,6 +240,6 @@ async fn a_key_can_be_used_again_after_the_window() {
 async fn a_record_that_the_layer_did_not_write_gets_409_and_the_handler_does_not_run() {
     let locks = LockManager::in_memory();
     let lock = locks.lock(IdempotencyKey::new("7", "a").lock_key()).once(SOON);
-    lock.acquire().await.unwrap().release().await.unwrap();
+    lock.acquire_once().await.unwrap().complete().await.unwrap();
     assert_eq!(App::taking(SECOND, layer_on(&locks)).send(pay("a")).await.summary(), "409 already-done");
 }

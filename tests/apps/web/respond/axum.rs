@@ -137,7 +137,7 @@ async fn once_predicate(todos: Shared, Path(id): Path<u64>) -> StatusCode {
     todos.work(id).await.map_or(StatusCode::FORBIDDEN, |_| StatusCode::OK)
 }
 
-#[distributed_lock(key = "todo:{id}", locks = todos.locks, respond, once = "1h", replay, detach = false)]
+#[distributed_lock(key = "todo:{id}", locks = todos.locks, respond, once = "1h", replay, fingerprint = none, detach = false)]
 async fn replayed(todos: Shared, Path(id): Path<u64>) -> Result<String, StatusCode> {
     Ok(todos.work(id).await.ok_or(StatusCode::NOT_FOUND)?.to_string())
 }
@@ -167,7 +167,7 @@ async fn custom(todos: Shared, Path(id): Path<u64>) -> impl IntoResponse {
     (StatusCode::CREATED, "saved")
 }
 
-#[distributed_lock(key = "todo:{id}", locks = locks, respond, once = "1h", replay, guard = lock)]
+#[distributed_lock(key = "todo:{id}", locks = locks, respond, once = "1h", replay, fingerprint = none, guard = lock)]
 async fn committed(
     State((locks, pool)): State<(LockManager, sqlx::PgPool)>,
     Path(id): Path<u64>,

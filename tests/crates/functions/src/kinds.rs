@@ -66,14 +66,14 @@ impl Shipping for Carrier {
 }
 
 /// A detached function that returns a future, under a second lock.
-#[distributed_lock(key = "refund:{order}", once = "1d", detach, on_error = log)]
+#[distributed_lock(key = "refund:{order}", once = "1d", done_if = |_| true, detach, on_error = log)]
 #[distributed_lock(key = "bank", on_busy = skip, on_error = log)]
 pub fn refund(order: u64) -> BoxFuture<'static, Option<u64>> {
     Box::pin(async move { Some(order) })
 }
 
 /// The future does not borrow what its result is bound to.
-#[distributed_lock(key = "quote", once = "1d", replay = "{currency}", max_replay_bytes = 1 << 20, on_busy = skip, detach = false)]
+#[distributed_lock(key = "quote", once = "1d", done_if = Result::is_ok, replay = "{currency}", max_replay_bytes = 1 << 20, on_busy = skip, detach = false)]
 pub fn quote(currency: &str, attempt: u32) -> BoxFuture<'static, Answer<Option<u32>>> {
     Box::pin(async move { Ok(Some(attempt)) })
 }

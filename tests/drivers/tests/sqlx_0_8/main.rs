@@ -33,7 +33,7 @@ async fn the_wrapper_rejects_a_stale_or_ended_transaction_and_commits_a_valid_on
     stale.commit(insert(&mut db).await).await.unwrap_err();
     assert!(!stale.is_held());
 
-    let lock = locks.lock("payment").once(Duration::from_secs(600)).acquire().await.unwrap();
+    let lock = locks.lock("payment").once(Duration::from_secs(600)).acquire_once().await.unwrap();
     let mut ended = insert(&mut db).await;
     // The nested `begin` waits behind a blocked statement, so it cannot complete before it is cancelled.
     let blocker = server.client().await;
@@ -47,7 +47,7 @@ async fn the_wrapper_rejects_a_stale_or_ended_transaction_and_commits_a_valid_on
 
     let mut db = sqlx::PgConnection::connect(&server.url()).await.unwrap();
     let mut tx = insert(&mut db).await;
-    lock.check(&mut tx).await.unwrap();
+    locks.lock("other").acquire().await.unwrap().check(&mut tx).await.unwrap();
     lock.commit_done(tx, ()).await.unwrap();
     assert_eq!((count("payments").await, count("distlock.completions").await), (1, 1));
 }

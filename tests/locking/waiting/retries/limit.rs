@@ -10,6 +10,7 @@ use tokio::{
 };
 
 use super::distant_store::{HUNG, ROUND_TRIP, UNAVAILABLE, acquires, distant_store};
+use crate::any_kind::AcquireAny;
 use crate::{
     staged_store::{Request, StagedStore, WaitQueue},
     waiting::SECOND,
@@ -82,7 +83,7 @@ async fn at_most_512_retries_are_in_flight_for_each_kind_of_call() {
     for (kind, request) in kinds {
         let store = first_request_fails(|_| true);
         let locks = store.manager();
-        let call = |number| request(&locks, format!("order:{number}")).wait(30 * SECOND).acquire();
+        let call = |number| request(&locks, format!("order:{number}")).wait(30 * SECOND).acquire_any();
         try_join_all((0..3 * PERMITS).map(call)).await.unwrap();
         assert_eq!(most_retries_in_flight(&store), PERMITS, "{kind}");
     }
@@ -128,7 +129,10 @@ async fn a_call_whose_request_has_failed_after_the_deadline_sends_no_retry() {
     let store = first_request_fails(|_| true);
     let locks = store.manager();
     for (key, request) in [("plain", locks.lock("plain")), ("once", locks.lock("once").once(SECOND))] {
-        assert_eq!(store_error(request.wait(ROUND_TRIP / 2).acquire().await), StoreErrorKind::Unavailable);
+        assert_eq!(
+            store_error(request.wait(ROUND_TRIP / 2).acquire_any().await),
+            StoreErrorKind::Unavailable
+        );
         assert_eq!(acquires(&store, key).len(), 1, "{key}");
     }
 }

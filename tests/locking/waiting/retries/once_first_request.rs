@@ -19,7 +19,7 @@ fn once(locks: &LockManager) -> LockRequest {
 #[tokio::test(start_paused = true)]
 async fn a_fenced_call_gets_a_token() {
     let locks = distant_store().manager();
-    assert!(once(&locks).fenced().acquire().await.unwrap().fencing_token().is_some());
+    assert!(once(&locks).fenced().acquire_once().await.unwrap().fencing_token().is_some());
 }
 
 #[tokio::test(start_paused = true)]
@@ -29,7 +29,7 @@ async fn a_call_does_not_overtake_a_waiter_of_its_runtime() {
     let waiter = wait_for(locks.lock("k"));
     sleep(ROUND_TRIP / 2).await;
     holder.release().await.unwrap();
-    let later = once(&locks).wait(SECOND).acquire().await;
+    let later = once(&locks).wait(SECOND).acquire_once().await;
     assert!(matches!(later, Err(LockError::Busy { .. })), "{later:?}");
     assert!(gets(waiter).await.is_held());
 }
@@ -39,7 +39,7 @@ async fn a_call_fails_with_an_error_that_it_must_not_retry_although_a_waiter_has
     for (wait, kind) in [(Duration::ZERO, StoreErrorKind::Unavailable), (SECOND, StoreErrorKind::Refused)] {
         let store = with_first_acquire(Fate::FailsAtOnce(kind));
         let locks = store.manager();
-        let call = tokio::spawn(once(&locks).wait(wait).acquire());
+        let call = tokio::spawn(once(&locks).wait(wait).acquire_once());
         sleep(ROUND_TRIP / 2).await;
         let _waiter = wait_for(locks.lock("k"));
         let result = call.await.unwrap();
@@ -55,7 +55,8 @@ async fn a_call_fails_with_an_error_that_it_must_not_retry_although_a_waiter_has
 async fn a_call_that_starts_over_times_its_lease_from_the_new_request() {
     let store = distant_store();
     let holder = store.rival().lock("k").acquire().await.unwrap();
-    let call = tokio::spawn(once(&store.manager()).ttl(ROUND_TRIP * 19 / 10).wait(20 * SECOND).acquire());
+    let call =
+        tokio::spawn(once(&store.manager()).ttl(ROUND_TRIP * 19 / 10).wait(20 * SECOND).acquire_once());
     sleep(ROUND_TRIP / 2).await;
     holder.release().await.unwrap();
     assert!(call.await.unwrap().unwrap().is_held());
@@ -66,10 +67,10 @@ async fn a_call_that_starts_over_times_its_lease_from_the_new_request() {
 async fn calls_that_found_the_key_held_return_together_once_the_work_is_recorded() {
     let store = distant_store();
     let (locks, rival) = (store.manager(), store.rival());
-    let working = once(&rival).acquire().await.unwrap();
-    let calls: JoinSet<_> = (0..100).map(|_| once(&locks).wait_forever().acquire()).collect();
+    let working = once(&rival).acquire_once().await.unwrap();
+    let calls: JoinSet<_> = (0..100).map(|_| once(&locks).wait_forever().acquire_once()).collect();
     sleep(SECOND).await;
-    working.release().await.unwrap();
+    working.complete().await.unwrap();
     let _next = rival.lock("k").acquire().await.unwrap();
     for result in in_time(SECOND, calls.join_all()).await {
         assert!(matches!(result, Err(LockError::AlreadyDone { .. })), "{result:?}");
