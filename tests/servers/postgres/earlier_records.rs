@@ -63,13 +63,13 @@ async fn forget_returns_false_if_the_record_is_replaced_or_expires_meanwhile() {
 #[tokio::test]
 async fn an_earlier_record_is_no_proof_that_a_commit_has_survived_a_restart() {
     let mut db = Database::start().await;
-    db.locks.lock("job").once(LONG).acquire().await.unwrap().release().await.unwrap();
+    db.locks.lock("job").once(LONG).acquire_once().await.unwrap().complete().await.unwrap();
     db.expire("completions").await;
-    let lock = db.locks.lock("job").once(LONG).acquire().await.unwrap();
+    let lock = db.locks.lock("job").once(LONG).acquire_once().await.unwrap();
     db.check(&lock.ticket()).await.unwrap();
     db.server.stop();
     db.server.start_again();
-    let error = lock.release().await.unwrap_err();
+    let error = lock.complete().await.unwrap_err();
     assert!(error.to_string().contains("restarted"), "{error}");
 }
 
@@ -78,22 +78,22 @@ async fn a_rolled_back_record_is_reported_although_a_successor_is_about_to_commi
     let (log, _guard) = Log::start();
     let db = Database::start().await;
     let (other, mut client) = (db.manager().await, db.server.client().await);
-    let stalled = db.locks.lock("job").once(LONG).acquire().await.unwrap();
+    let stalled = db.locks.lock("job").once(LONG).acquire_once().await.unwrap();
     let mut outer = client.transaction().await.unwrap();
     stalled.commit_done(outer.transaction().await.unwrap(), ()).await.unwrap();
     outer.rollback().await.unwrap();
     db.expire("leases").await;
 
-    let successor = other.lock("job").once(LONG).acquire().await.unwrap();
+    let successor = other.lock("job").once(LONG).acquire_once().await.unwrap();
     let open = db.begin(READ_COMMITTED).await;
     open.done(&successor.done_ticket()).await.unwrap();
-    let released = stalled.release().await;
+    let released = stalled.complete().await;
     let log = log.take();
     assert!(log.contains("its transaction has not committed"), "{released:?}: {log}");
 }
 
 /// Commits one result, awaits `after`, and returns another result, which replaces the first in its record.
-#[distributed_lock(key = "payment", locks = locks, once = "1h", replay, guard = lock, detach = false)]
+#[distributed_lock(key = "payment", locks = locks, once = "1h", replay, fingerprint = none, guard = lock, detach = false)]
 async fn pay(
     locks: &LockManager,
     db: &Database,

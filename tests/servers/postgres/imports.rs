@@ -5,14 +5,10 @@ use tokio_postgres::Transaction;
 
 use super::{commit::Error, database::Database};
 
-/// Uses `check` for the even rows, and a ticket for the odd ones.
+/// Uses a ticket, because `check` rejects `once`.
 #[distributed_lock(key = "row:{row}", locks = locks, once = "1h", guard = lock, detach = false)]
 async fn import_row(locks: &LockManager, tx: &mut Transaction<'_>, row: i64) -> Result<(), Error> {
-    if row % 2 == 0 {
-        lock.check(tx).await?;
-    } else {
-        tx.execute("SELECT distlock.check($1)", &[&lock.ticket()]).await?;
-    }
+    tx.execute("SELECT distlock.check($1)", &[&lock.ticket()]).await?;
     Ok(tx.batch_execute("INSERT INTO writes DEFAULT VALUES").await?)
 }
 

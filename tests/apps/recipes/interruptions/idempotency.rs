@@ -21,11 +21,10 @@ mod charge {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_users_requests_with_an_empty_key_share_one_receipt() {
-        let locks = LockManager::in_memory();
-        for (user, receipt) in [(7, "receipt 1"), (7, "receipt 1"), (8, "receipt 2")] {
-            assert_eq!(with_manager(locks.clone(), charge(user, String::new(), 995)).await.unwrap(), receipt);
-        }
+    async fn a_request_with_an_empty_key_is_rejected_before_the_charge() {
+        let charged = with_manager(LockManager::in_memory(), charge(7, String::new(), 995)).await;
+        assert!(matches!(charged, Err(LockError::InvalidKey { .. })), "{charged:?}");
+        assert_eq!(other_service::counts().received, 0);
     }
 }
 
