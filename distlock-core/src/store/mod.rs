@@ -47,11 +47,13 @@ pub(crate) mod server_run;
 pub(crate) mod settings;
 pub(crate) mod url;
 
+#[cfg(any(feature = "redis", feature = "postgres"))]
+pub(crate) use contract::restarts::{RESTART_PAUSE, Renewers};
 pub use contract::{
     Acquired, Capabilities, DiagnosisFuture, Done, Enqueue, HandOver, Hint, HintFuture, HolderPages,
     NextWaiter, PageFuture, Store, StoreFuture,
 };
-pub(crate) use contract::{Completion, GrantTerms};
+pub(crate) use contract::{Completion, GrantTerms, Renewer};
 pub use diagnosis::{Check, CheckState, CheckSubject, ClockDifference, Diagnosis, Right, ServerDiagnosis};
 pub use file::FileStore;
 #[doc(hidden)]

@@ -40,8 +40,8 @@ pub(crate) struct Accepts {
     pub(crate) login: bool,
     #[cfg(feature = "postgres")]
     pub(crate) password_callback: bool,
-    /// `replicas` and `failover_delay`.
-    pub(crate) replication: bool,
+    pub(crate) failover_delay: bool,
+    pub(crate) replicas: bool,
     /// Other stores ignore `restart_delay` without an error.
     pub(crate) restart_delay: bool,
     pub(crate) tls: bool,
@@ -54,8 +54,13 @@ impl Accepts {
         let one_server = "a single server or Sentinel, such as `redis://host`";
         let server = "a URL or a client, not an existing connection or a custom store";
         for (name, is_set, is_used, place) in [
-            ("failover_delay", settings.has_failover_delay(), self.replication, one_server),
-            ("replicas", overrides.replicas.is_some_and(|count| count > 0), self.replication, one_server),
+            ("failover_delay", settings.has_failover_delay(), self.failover_delay, one_server),
+            (
+                "replicas",
+                overrides.replicas.is_some_and(|count| count > 0),
+                self.replicas,
+                "a single server, Sentinel or Redis Cluster, such as `redis://host`",
+            ),
             ("username", settings.username.is_some(), self.login, server),
             ("password", settings.password.is_some(), self.login, server),
             #[cfg(feature = "postgres")]

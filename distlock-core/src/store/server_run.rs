@@ -29,6 +29,11 @@ impl ServerRun {
         self.start == other.start
     }
 
+    /// Returns whether there has been no failover between the two runs.
+    pub(crate) fn has_same_history(&self, other: &Self) -> bool {
+        self.history == other.history
+    }
+
     /// Returns the condition that the server has neither restarted nor failed over.
     pub(crate) fn not_restarted(&self) -> RunCondition {
         RunCondition { history: Arc::clone(&self.history), start: Some(Arc::clone(&self.start)) }

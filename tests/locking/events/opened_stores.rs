@@ -26,7 +26,7 @@ fn each_store_warns_about_the_settings_that_it_cannot_apply() {
     let all = ["replicas", "failover_delay", "restart_delay", "namespace", "ttl", "owner"];
     let url = format!("redis://db.invalid/?{QUERY}");
     assert_eq!(ignored(|| RedisStore::open(&url)), all[2..]);
-    assert_eq!(ignored(|| ClusterStore::open([&*url])), all);
+    assert_eq!(ignored(|| ClusterStore::open([&*url])), all[1..]);
     assert_eq!(
         ignored(|| distlock::store::PostgresStore::open(&format!("postgres://db.invalid/shop?{QUERY}"))),
         all

@@ -22,8 +22,9 @@ struct Deployment {
 
 impl Deployment {
     async fn start() -> Self {
-        let [primary, replica] =
-            [(); 2].map(|()| RedisServer::start_with(&["--repl-diskless-sync-delay", "0"]));
+        // Without an AOF, a server that has only just started would grant nothing for a moment.
+        let settings = ["--repl-diskless-sync-delay", "0", "--appendonly", "yes"];
+        let [primary, replica] = [(); 2].map(|()| RedisServer::start_with(&settings));
         replica.command::<()>(&["REPLICAOF", "127.0.0.1", &primary.port().to_string()]).await;
         add_user_of_the_manual(&primary).await;
         add_user_of_the_manual(&replica).await;

@@ -42,7 +42,7 @@ async fn a_timeout_while_connecting_suggests_that_the_server_is_down() {
 
 #[tokio::test]
 async fn a_server_that_goes_down_ends_the_body_and_is_used_again_when_it_is_back() {
-    let mut server = RedisServer::start();
+    let mut server = RedisServer::start_with(&["--appendonly", "yes"]);
     let locks = long_timeouts::connect(server.url()).await.unwrap();
     let start = Instant::now();
     let body = locks.lock("order:42").ttl(Duration::from_millis(500)).wait(SOON).run(async {
@@ -59,7 +59,7 @@ async fn a_server_that_goes_down_ends_the_body_and_is_used_again_when_it_is_back
 
 #[tokio::test]
 async fn a_restart_between_two_calls_is_not_noticed() {
-    let mut server = RedisServer::start();
+    let mut server = RedisServer::start_with(&["--appendonly", "yes"]);
     let locks = long_timeouts::connect(server.url()).await.unwrap();
     works(&locks).await;
     server.restart();
@@ -249,7 +249,6 @@ async fn a_connection_that_was_forgotten_in_silence_costs_no_lease_that_replicas
     // The replica is there, and may have yet to follow.
     eventually(SOON, async || locks.lock("first").acquire().await.is_ok()).await;
     for _ in 0..2 {
-        // Each of them takes a connection.
         let acquire = async |key| locks.lock(key).acquire().await.unwrap().release().await.unwrap();
         tokio::join!(acquire("a"), acquire("b"), acquire("c"));
         silence(&proxy).await;
@@ -290,11 +289,10 @@ async fn every_connection_is_probed_within_a_minute_of_silence() {
     let held = locks.lock("k").acquire().await.unwrap();
     let waiter = wait_in_queue(&server, &locks).await;
     are_probed(server.port(), 1).await;
-    // One more sends commands, and one waits for replicas.
     let builder = long_timeouts::builder().url(server.url()).replicas(1);
     let replicated = builder.response_timeout(Duration::from_secs(2)).connect().await.unwrap();
     assert_eq!(fault(&replicated).await, StoreErrorKind::NotReplicated);
-    are_probed(server.port(), 3).await;
+    are_probed(server.port(), 2).await;
     let port = server.port().to_string();
     sentinel.command::<()>(&["SENTINEL", "MONITOR", "orders", "127.0.0.1", &port, "1"]).await;
     let url = format!("redis-sentinel://127.0.0.1:{}/orders", sentinel.port());

@@ -135,7 +135,7 @@ async fn a_demotion_while_replicas_are_waited_for_ends_no_call_that_waits() {
     eventually(SOON, async || server.replicas().await == 1).await;
     let builder = long_timeouts::builder().url(server.url()).replicas(1).response_timeout(SOON * 2);
     let locks = builder.connect().await.unwrap();
-    // From now on the server has the scripts, and the pool a connection.
+    // From now on the server has the scripts.
     works(&locks).await;
     replica.pause();
     let waiter = tokio::spawn(locks.lock("k").wait(SOON * 3).acquire());
@@ -207,7 +207,7 @@ async fn every_unusable_answer_is_an_error_of_its_kind() {
         ("-CLUSTERDOWN The cluster is down\r\n", StoreErrorKind::Unavailable),
         ("-MISCONF Redis is configured to save\r\n", StoreErrorKind::Unavailable),
         ("-BUSY Redis is busy running a script\r\n", StoreErrorKind::Unavailable),
-        ("-UNBLOCKED force unblock from blocking operation\r\n", StoreErrorKind::Unavailable),
+        ("-UNBLOCKED force unblock from blocking operation\r\n", StoreErrorKind::ReadOnly),
         // Dragonfly's `kOutOfMemory`, in `facade/facade.cc`.
         ("-ERR Out of memory\r\n", StoreErrorKind::Unavailable),
         ("-NEWCODE that no version of distlock knows\r\n", StoreErrorKind::Unavailable),

@@ -40,7 +40,7 @@ const PARAMETERS: &[(&str, &str, &[&str])] = &[
     ("fence_lifetime", "7d", SERVERS),
     ("restart_delay", "70s", &["redlock"]),
     ("failover_delay", "70s", ONE_AT_A_TIME),
-    ("replicas", "1", ONE_AT_A_TIME),
+    ("replicas", "1", &["redis", "valkey", "unix"]),
     ("db", "7", DATABASES),
     ("user", "app", SERVERS),
     ("pass", "secret", SERVERS),
@@ -133,7 +133,7 @@ async fn a_setting_of_one_server_is_refused_where_it_would_be_ignored() {
     let connection =
         connection.get_multiplexed_async_connection_with_config(&long_timeouts::config()).await.unwrap();
     let stores = || {
-        let of_urls = ["redlock://a,b,c", "redis-cluster://a,b", "memory://"];
+        let of_urls = ["redlock://a,b,c", "memory://"];
         let of_urls = of_urls.map(|url| LockManager::builder().url(url));
         of_urls.into_iter().chain([LockManager::builder().connection(connection.clone())])
     };
@@ -141,7 +141,9 @@ async fn a_setting_of_one_server_is_refused_where_it_would_be_ignored() {
         let error = builder.replicas(1).build().unwrap_err().to_string();
         assert!(error.contains("`.replicas(..)` requires a single server"), "{error}");
     }
-    for builder in stores() {
+    let cluster = || LockManager::builder().url("redis-cluster://a,b");
+    cluster().replicas(1).build().unwrap();
+    for builder in stores().chain([cluster()]) {
         let error = builder.failover_delay(Duration::from_secs(60)).build().unwrap_err().to_string();
         assert!(error.contains("`.failover_delay(..)` requires a single server"), "{error}");
     }

@@ -90,7 +90,7 @@ async fn two_addresses_of_one_server_outvote_another_server_with_the_manuals_acl
     let other_address = DelayingProxy::to(new.port(), Delays::default()).await;
     let (mut sentinels, url) = sentinels_naming(&[&old, &new, &new], &[]).await;
     report(&sentinels[2], "127.0.0.1", other_address.port()).await;
-    let url = url.replace("://", "://locks:secret@");
+    let url = format!("{}?replicas=0", url.replace("://", "://locks:secret@"));
 
     let _held = long_timeouts::connect(&url).await.unwrap().lock("k").acquire().await.unwrap();
     assert!(new.has("lock:k").await);

@@ -18,6 +18,7 @@ use std::{
 use redis::aio::MultiplexedConnection;
 
 use crate::{
+    eventually,
     ports::{cluster_ports, free_port},
     temp_dir::create_directory,
 };
@@ -394,6 +395,28 @@ impl RedisServer {
     pub async fn replicas(&self) -> usize {
         let info: String = self.command(&["INFO", "replication"]).await;
         info.lines().filter(|line| line.starts_with("slave") && line.contains("state=online")).count()
+    }
+
+    /// Starts another replica of this server, which connects to `port`, and waits until it has acknowledged a write. That port
+    /// can be a proxy's.
+    pub async fn start_replica_at(&self, port: u16) -> Self {
+        let count = self.replicas().await + 1;
+        self.command::<()>(&["CONFIG", "SET", "repl-diskless-sync-delay", "0"]).await;
+        let replica = Self::start_with(&["--replicaof", "127.0.0.1", &port.to_string()]);
+        self.wait_for_replicas(count).await;
+        replica
+    }
+
+    /// Waits until this many replicas have acknowledged a write. Before that, distlock does not count them.
+    pub async fn wait_for_replicas(&self, count: usize) {
+        eventually(3 * TIMEOUT, async || {
+            // This is replicated, and leaves no key.
+            self.command::<()>(&["PUBLISH", "replicas", ""]).await;
+            let info: String = self.command(&["INFO", "replication"]).await;
+            info.lines().filter(|line| line.contains("state=online") && !line.contains(",offset=0,")).count()
+                == count
+        })
+        .await;
     }
 
     /// Returns whether the server has the key.

@@ -47,10 +47,12 @@ end
 -- Starts or restarts a lease. `...` is the score and the name of an owner to add.
 local function start_lease(number, ttl, ...)
   ttl = ttl + 0
-  redis.call('ZADD', KEYS[SET], string.format('%.0f', now + ttl * 1000), number, ...)
+  local changes = redis.call('ZADD', KEYS[SET], 'CH', string.format('%.0f', now + ttl * 1000), number, ...)
   -- The set must outlive the lease. With a spare second, most calls need not extend it.
-  if redis.call('PTTL', KEYS[SET]) < ttl + 500 then
-    redis.call('PEXPIRE', KEYS[SET], string.format('%.0f', ttl + 1000))
+  -- On a coarse clock, a renewal can leave the score as it is. It must still write something, or WAIT would not cover the lease.
+  local remaining = redis.call('PTTL', KEYS[SET])
+  if remaining < ttl + 500 or changes == 0 then
+    redis.call('PEXPIRE', KEYS[SET], string.format('%.0f', math.max(remaining, ttl + 1000)))
   end
 end
 

@@ -62,7 +62,8 @@ impl Scheme {
             login: true,
             #[cfg(feature = "postgres")]
             password_callback: false,
-            replication: self.kind.has_one_server(),
+            failover_delay: self.kind.has_one_server(),
+            replicas: self.kind != Kind::Quorum,
             restart_delay: self.kind == Kind::Quorum,
             tls: self.has_tls,
             sentinel_tls: self.kind == Kind::Sentinel,

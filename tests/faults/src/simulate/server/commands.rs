@@ -344,6 +344,7 @@ fn connection(core: &mut Core, caller: &Caller, name: &str, words: &[Vec<u8>]) -
             Reply::Array([&words[..], &[Reply::text("connected"), Reply::Int(0)]].concat())
         }
         ("ROLE", []) => Reply::Array(vec![Reply::text("master"), Reply::Int(0), Reply::Array(Vec::new())]),
+        ("WAIT", _) => Reply::Int(0),
         ("INFO", _) => {
             let uptime = core.data.now.saturating_sub(core.started) / 1_000_000;
             let role = if core.read_only { "slave" } else { "master" };
