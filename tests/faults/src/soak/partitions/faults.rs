@@ -4,7 +4,7 @@ use std::{fmt, net::Ipv4Addr};
 
 use super::{
     super::load::name,
-    deployment::{Deployment, FAILOVER_TTL, Primary, Server, Topology},
+    deployment::{Deployment, FAILOVER_TTL, Primary, Safety, Server, Topology},
     evidence::Evidence,
     network::{self, Host},
     tasks::long_key,
@@ -16,7 +16,7 @@ use crate::{Outcome, chance::Chance};
 pub(super) enum Fault {
     /// A primary and a client are cut off from all other hosts.
     PrimaryCutOff,
-    /// A primary is cut off with up to half of its replicas, a sentinel and a client. With Redlock, this separates two nodes
+    /// A primary is cut off with half of its replicas (rounded down), a sentinel and a client. With Redlock, this separates two nodes
     /// from three, with clients on both sides.
     ZoneCutOff,
     /// The hosts are divided at random.
@@ -29,8 +29,8 @@ pub(super) enum Fault {
     ServerVanishes,
     /// A client's host disappears for good, and a new one takes its place.
     ClientVanishes,
-    /// Like `PrimaryCutOff`, but Sentinel promotes a replica that lacks the client's long lease. `replicas` does not help,
-    /// because other replicas have confirmed that lease, so only `failover_delay` prevents a second holder.
+    /// Like `PrimaryCutOff`, but Sentinel promotes a replica that was given up, and so lacks the client's long lease. Only
+    /// `failover_delay` prevents a second holder then.
     StaleReplicaPromoted,
 }
 
@@ -59,17 +59,19 @@ pub(super) enum Cut {
 
 impl Fault {
     pub(super) fn all_for(topology: Topology) -> Vec<Self> {
-        let mut all = vec![
-            Self::PrimaryCutOff,
-            Self::ZoneCutOff,
-            Self::Split,
-            Self::OneWayCut,
-            Self::PacketLoss,
-            Self::ServerVanishes,
-            Self::ClientVanishes,
-        ];
-        all.extend(matches!(topology, Topology::Sentinel { .. }).then_some(Self::StaleReplicaPromoted));
-        all
+        match topology {
+            Topology::Sentinel { safety: Safety::FailoverDelay, .. } => vec![Self::StaleReplicaPromoted],
+            Topology::Sentinel { safety: Safety::NoReplicas, .. } => vec![Self::PrimaryCutOff],
+            _ => vec![
+                Self::PrimaryCutOff,
+                Self::ZoneCutOff,
+                Self::Split,
+                Self::OneWayCut,
+                Self::PacketLoss,
+                Self::ServerVanishes,
+                Self::ClientVanishes,
+            ],
+        }
     }
 
     pub(super) fn plans_failover(self) -> bool {
@@ -106,7 +108,7 @@ impl Fault {
         match self {
             Self::PrimaryCutOff | Self::StaleReplicaPromoted => Cut::Both(vec![primary, client]),
             Self::ZoneCutOff => {
-                let replicas = 1 + chance.index((servers.len() - 1) / 2);
+                let replicas = if targets.primary.is_some() { (servers.len() - 1) / 2 } else { 1 };
                 let mut zone: Vec<_> = servers.into_iter().take(1 + replicas).chain([client]).collect();
                 zone.extend(targets.deployment.sentinels.first().map(|sentinel| sentinel.host.address));
                 Cut::Both(zone)

@@ -8,7 +8,7 @@
 //! - Probes lock keys that nobody has used before. They show when the library grants locks, regardless of other holders.
 //! - Jobs keep arriving, and their completion records outlast every fault.
 
-use std::{io, ops::Range, process, time::Duration};
+use std::{io, process, time::Duration};
 
 use tokio::{task::JoinSet, time::sleep};
 
@@ -45,14 +45,9 @@ fn race_key(race: u64) -> u64 {
     long_key(CLIENTS) + race
 }
 
-/// Returns the keys of the long functions and the races.
-pub(super) fn contested_keys() -> Range<u64> {
-    long_key(0)..race_key(RACE_KEYS)
-}
-
 /// Returns the number under which the probes in the hash slot of this plain key are recorded.
 pub(super) fn probe_key(plain_key: u64) -> u64 {
-    contested_keys().end + plain_key
+    race_key(RACE_KEYS) + plain_key
 }
 
 /// Works until the standard input ends. The words are the client's index, the TTL of its long function, and those of a
