@@ -44,6 +44,14 @@ where
         .ok_or_else(|| StoreError::new(StoreErrorKind::ShutDown, "the background thread has exited"))
 }
 
+/// Spawns a future, and blocks until it completes or `limit` has elapsed. Unlike [`block_on`], this also works while the
+/// caller's runtime shuts down.
+pub(crate) fn wait_at_most(limit: Duration, runtime: &Handle, future: impl Future + Send + 'static) {
+    let (finished, on_finished) = mpsc::channel();
+    runtime.spawn(future.map(move |_| finished.send(())));
+    _ = on_finished.recv_timeout(limit);
+}
+
 /// Returns the future's output, or `None` if the runtime shuts down first or does not start the task in time.
 /// After `None`, the future is never polled again.
 fn run_on<F>(runtime: &Handle, start_timeout: Duration, future: F) -> Option<F::Output>
