@@ -77,7 +77,7 @@ async fn a_stored_result_is_replayed_to_its_own_request_only() {
 #[tokio::test]
 async fn new_records_have_the_same_names_and_bytes() {
     let server = RedisServer::start();
-    let locks = long_timeouts::builder().url(&server.url()).owner("web-1:4242").connect().await.unwrap();
+    let locks = long_timeouts::builder().url(server.url()).owner("web-1:4242").connect().await.unwrap();
     for record in &COMPLETIONS {
         report(&locks, record.key).await.unwrap();
     }

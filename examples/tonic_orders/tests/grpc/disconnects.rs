@@ -106,9 +106,10 @@ async fn serve(shop: Shop, order: i64, detach: Option<DetachLayer>) -> (OrdersCl
             tokio::spawn(server.serve_with_incoming(incoming));
         }};
     }
-    match detach {
-        Some(detach) => serve_with!(ServiceBuilder::new().layer(detach).layer(lock)),
-        None => serve_with!(lock),
+    if let Some(detach) = detach {
+        serve_with!(ServiceBuilder::new().layer(detach).layer(lock));
+    } else {
+        serve_with!(lock);
     }
     (OrdersClient::connect(address).await.unwrap(), dropped)
 }

@@ -103,9 +103,9 @@ impl Variant {
         };
         if may_ask && !state.processes[self.process(caller)].hangs {
             if self.is_foreign(caller) {
-                self.take_first(state, caller)
+                self.take_first(state, caller);
             } else {
-                self.question(state, caller)
+                self.question(state, caller);
             }
         }
     }
