@@ -20,7 +20,7 @@ async fn watched() -> Watched {
 }
 
 /// Returns a cluster that never fails over, and a key on its first primary. That primary's replica is the fourth server.
-async fn cluster() -> (RedisCluster, String) {
+pub(super) async fn cluster() -> (RedisCluster, String) {
     let settings = ["--cluster-node-timeout", "15000", "--cluster-replica-no-failover", "yes"];
     let cluster = spawn_blocking(move || RedisCluster::start_with_gates(&settings)).await.unwrap();
     let key = cluster.name_at("k", 0).await;
@@ -90,6 +90,23 @@ async fn without_most_sentinels_a_dead_replica_only_stops_new_processes() {
     let new = connect_with_default_wait(&watched.url()).await;
     let error = new.lock("k").acquire().await.unwrap_err();
     assert_fails(&error, StoreErrorKind::NotReplicated, "of the 3 sentinels");
+}
+
+/// With the other sentinels out of reach, the listed one may be cut off together with the primary.
+#[tokio::test]
+async fn the_sentinels_that_the_url_does_not_list_count_too() {
+    let mut watched = watched().await;
+    let url = format!("redis-sentinel://127.0.0.1:{}/{}", watched.sentinels[0].port(), Watched::SERVICE);
+    let locks = connect(&url).await;
+    watched.servers[2].stop();
+    works(&locks, "k").await;
+
+    let locks = connect_with_default_wait(&url).await;
+    locks.lock("k").wait(SOON).run(async {}).await.unwrap();
+    watched.sentinels[1..].iter_mut().for_each(RedisServer::stop);
+    watched.servers[1].stop();
+    let error = locks.lock("k").acquire().await.unwrap_err();
+    assert_fails(&error, StoreErrorKind::NotReplicated, "only 1 of the 3 sentinels");
 }
 
 #[tokio::test]

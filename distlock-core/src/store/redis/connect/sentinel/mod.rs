@@ -26,11 +26,10 @@ use tokio::{
 };
 
 use super::{
-    super::errors::{Denial, classify, error_text},
+    super::errors::{classify, error_text},
     ConnectOptions,
     aliases::group_by_server,
     endpoint::{Endpoint, HostPort},
-    verdict::{SentinelView, Verdict},
 };
 #[cfg(feature = "credentials")]
 use crate::store::redis::settings::Security;
@@ -39,6 +38,8 @@ use crate::{
     types::error::{StoreError, StoreErrorKind},
     util::{backoff::Backoff, sync::AtomicBool, sys},
 };
+
+mod voters;
 
 /// Distant sentinels get half of the connect timeout to outvote a near one, within these limits.
 const MIN_MAJORITY_WAIT: Duration = Duration::from_millis(200);
@@ -49,7 +50,10 @@ const REJECTION_VOTE_INTERVAL: Duration = Duration::from_secs(1);
 /// The sentinels of one service.
 pub(super) struct Sentinels {
     service: String,
+    /// The sentinels that the URL lists.
     all: Vec<Sentinel>,
+    /// The settings for connecting to a sentinel.
+    settings: RedisSettings,
     /// How long to wait for the sentinels to respond.
     max_wait: Duration,
     /// How to connect to the servers that the sentinels report.
@@ -61,8 +65,7 @@ pub(super) struct Sentinels {
 
 struct Sentinel {
     options: ConnectOptions,
-    /// The host and port, for use in messages.
-    address: String,
+    endpoint: Endpoint,
 }
 
 /// The handle of the task that watches for a failover on behalf of one connection. Dropping it aborts the
@@ -92,13 +95,10 @@ impl Sentinels {
             security: Security { credentials: None, ..settings.security.clone() },
             ..settings.clone()
         };
-        let all = endpoints.iter().map(|endpoint| Sentinel {
-            options: endpoint.connect_options(settings),
-            address: endpoint.address.clone(),
-        });
         Self {
             service: service.to_owned(),
-            all: all.collect(),
+            all: endpoints.iter().map(|endpoint| Sentinel::new(endpoint.clone(), settings)).collect(),
+            settings: settings.clone(),
             max_wait: settings.common.connect_timeout,
             servers: servers.clone(),
             server_settings: Arc::clone(server_settings),
@@ -172,37 +172,6 @@ impl Sentinels {
         let most = servers.iter().map(Vec::len).max();
         servers.retain(|votes| Some(votes.len()) == most);
         Ok(servers)
-    }
-
-    /// Asks all sentinels whether `primary`, which has this run ID, is safe from a failover.
-    ///
-    /// # Errors
-    /// Fails if the sentinels deny the command.
-    pub(super) async fn verdict_on(&self, primary: &HostPort, run_id: &str) -> Result<Verdict, StoreError> {
-        let mut requests: FuturesUnordered<_> =
-            self.all.iter().map(|sentinel| sentinel.view_of(&self.service)).collect();
-        let verdict = |views: &[SentinelView]| Verdict::of_sentinels(views, self.all.len(), primary, run_id);
-        let (mut views, mut denied) = (Vec::new(), None);
-        let mut until = Instant::now() + self.max_wait;
-        while let Ok(Some(reply)) = timeout_at(until, requests.next()).await {
-            match reply {
-                Ok(view) => views.push(view),
-                Err(error) if error.denial() == Some(Denial::Command) => denied = Some(error),
-                Err(_) => {}
-            }
-            // Any of the others may know about a failover, so they still get some time.
-            let has_doubt = verdict(&views).doubt.is_some();
-            until = until.min(
-                Instant::now() + if has_doubt { majority_wait(self.max_wait) } else { MIN_MAJORITY_WAIT },
-            );
-        }
-        match denied.filter(|_| views.is_empty()) {
-            Some(error) => Err(error.with_advice(
-                "add `+sentinel|master` to the ACL of the sentinels' user, or set `replicas=0` to accept that a \
-                 failover can give a lock two holders",
-            )),
-            None => Ok(verdict(&views)),
-        }
     }
 
     /// Returns the error for an attempt that has just timed out, if the DNS lookup of a sentinel was slow.
@@ -293,13 +262,8 @@ impl Sentinels {
 }
 
 impl Sentinel {
-    /// Queries this sentinel for everything that it knows about the primary.
-    async fn view_of(&self, service: &str) -> Result<SentinelView, StoreError> {
-        let reply = async {
-            let mut connection = self.options.connect().await?;
-            redis::cmd("SENTINEL").arg("MASTER").arg(service).query_async(&mut connection).await
-        };
-        reply.await.map_err(|error| classify(error).at(&self.address))
+    fn new(endpoint: Endpoint, settings: &RedisSettings) -> Self {
+        Self { options: endpoint.connect_options(settings), endpoint }
     }
 
     /// Queries this sentinel for the address of the primary. `is_known` says that the service is known to exist.
@@ -325,7 +289,7 @@ impl Sentinel {
             }
             Err(error) => Err(classify_sentinel_error(error)),
         }
-        .map_err(|error| error.at(&self.address))
+        .map_err(|error| error.at(&self.endpoint.address))
     }
 }
 
