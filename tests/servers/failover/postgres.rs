@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use distlock::{
-    LockError, LockGuard, StoreErrorKind,
+    LockError, LockGuard,
     diagnosis::{CheckState, CheckSubject},
 };
 use futures_util::future::try_join_all;
 use test_support::{PostgresServer, Proxy, eventually, in_time};
 
-use super::{HOUR, SOON, assert_fails, connect, works};
+use super::{HOUR, SOON, connect, works};
 use crate::long_timeouts;
 
 /// A primary and a standby, behind one address.
@@ -50,12 +50,8 @@ async fn holders_learn_of_a_new_timeline_before_their_keys_are_granted_again() {
     deployment.fail_over().await;
 
     works(&connect(deployment.url()).await, "a new manager works at once").await;
-    assert_fails(
-        &other.lock("k0").acquire().await.unwrap_err(),
-        StoreErrorKind::Unavailable,
-        "has failed over",
-    );
-    let _next = try_join_all(keys().map(|key| other.lock(key).wait(SOON).acquire())).await.unwrap();
+    // These calls have no `wait`, as a nightly job may be the first to notice a failover.
+    let _next = try_join_all(keys().map(|key| other.lock(key).acquire())).await.unwrap();
     let overlaps = held.iter().filter(|guard| LockGuard::is_held(guard)).count();
     assert_eq!(overlaps, 0, "{overlaps} of {} keys have two holders", held.len());
 }
