@@ -144,12 +144,25 @@ async fn the_primary_that_sentinels_name_shows_and_breaks_a_lock() {
 
 #[tokio::test]
 async fn doctor_warns_that_a_sentinel_failover_can_lose_completion_records() {
-    let (_watched, url) = start_sentinels().await;
+    let (watched, url) = start_sentinels().await;
+    watched.servers[0].wait_for_replicas(2).await;
     let report = outcome(&mut distlock_at(&format!("{url}&replicas=1"), &["doctor", "--json"])).await;
     assert_eq!(report.status, 0, "{}{}", report.stdout, report.stderr);
     let report = parse(&report.stdout);
     let row = report["checks"].as_array().expect("checks").iter().find(|row| row["check"] == "failover");
     assert_eq!(row.map(|row| &row["state"]), Some(&"weak".into()), "{report}");
+}
+
+#[tokio::test]
+async fn ls_needs_no_right_to_wait_for_replicas_but_doctor_reports_it() {
+    let primary = RedisServer::start();
+    let _replica = primary.start_replica_at(primary.port()).await;
+    primary.command::<()>(&["ACL", "SETUSER", "default", "-wait"]).await;
+    let url = format!("{}?{TIMEOUTS}", primary.url());
+    let listed = outcome(&mut distlock_at(&url, &["ls"])).await;
+    assert_eq!(listed.status, 0, "{}", listed.stderr);
+    let report = outcome(&mut distlock_at(&url, &["doctor"])).await;
+    assert!(report.status == 1 && report.stdout.contains("+wait"), "{}{}", report.stdout, report.stderr);
 }
 
 #[tokio::test]

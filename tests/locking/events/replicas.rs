@@ -45,3 +45,15 @@ fn a_replica_that_sends_heartbeats_but_lags_is_given_up_until_it_keeps_up() {
         }
     });
 }
+
+#[test]
+fn connect_warns_if_a_first_replica_would_stop_the_grants() {
+    let (recorder, _guard) = Recorder::start();
+    let server = RedisServer::start_with(&["--appendonly", "yes"]);
+    run(async {
+        server.command::<()>(&["ACL", "SETUSER", "default", "-wait"]).await;
+        long_timeouts::connect(server.url()).await.unwrap();
+    });
+    let warnings = recorder.events("unsafe Redis configuration");
+    assert!(warnings.iter().any(|event| event.field("finding").contains("`+wait`")), "{warnings:?}");
+}

@@ -7,7 +7,7 @@ use distlock::{
 use futures_util::FutureExt;
 use test_support::{RedisServer, Watched, eventually};
 
-use super::{HOUR, SOON, assert_fails, connect, replicated, works};
+use super::{HOUR, SOON, assert_fails, connect, replicated, voters::cluster, works};
 use crate::{acl_rule, long_timeouts};
 
 const ADVICE: &str = "add `+wait` to the user's ACL, or set `replicas=0`";
@@ -18,6 +18,11 @@ async fn deny(server: &RedisServer, rule: &str) {
 
 fn as_app(url: &str) -> String {
     url.replace("://", "://app:secret@")
+}
+
+async fn assert_refused(url: &str, advice: &str) {
+    let error = long_timeouts::connect(url).await.expect_err(advice);
+    assert!(matches!(error, LockError::Config { .. }) && error.to_string().contains(advice), "{error}");
 }
 
 /// Returns a sentinel that watches the server, and the service's URL.
@@ -52,8 +57,7 @@ async fn first_replica_stops_grants_but_no_renewals(server: &RedisServer, url: &
     server.close_connections().await;
     held.renew().await.unwrap();
 
-    let error = long_timeouts::connect(as_app(url)).await.unwrap_err();
-    assert!(matches!(error, LockError::Config { .. }) && error.to_string().contains(ADVICE), "{error}");
+    assert_refused(&as_app(url), ADVICE).await;
     works(&long_timeouts::builder().url(as_app(url)).replicas(0).connect().await.unwrap(), "k").await;
 }
 
@@ -85,8 +89,7 @@ async fn sentinel_needs_info_unless_the_replicas_are_counted_by_hand() {
     let (primary, _replica) = replicated().await;
     let (_sentinel, url) = sentinel_of(&primary).await;
     deny(&primary, "-info").await;
-    let error = long_timeouts::connect(as_app(&url)).await.unwrap_err();
-    assert!(matches!(error, LockError::Config { .. }) && error.to_string().contains("`+info`"), "{error}");
+    assert_refused(&as_app(&url), "`+info`").await;
     works(&long_timeouts::builder().url(as_app(&url)).replicas(1).connect().await.unwrap(), "k").await;
 }
 
@@ -98,14 +101,28 @@ async fn the_manuals_users_can_wait_for_replicas_and_a_missing_right_of_the_sent
     let (sentinel, url) = sentinel_of(&primary).await;
     let allow = async |rule| sentinel.command::<()>(&["ACL", "SETUSER", "app", "on", ">secret", rule]).await;
     allow("+sentinel|get-master-addr-by-name").await;
-    let locks =
-        connect(format!("{}?sentinel_user=app&sentinel_pass=secret", url.replace("://", "://locks:secret@")))
-            .await;
-    assert_fails(
-        &locks.lock("k").acquire().await.unwrap_err(),
-        StoreErrorKind::Refused,
-        "`+sentinel|master`",
-    );
+    let url = format!("{}?sentinel_user=app&sentinel_pass=secret", url.replace("://", "://locks:secret@"));
+    assert_refused(&url, "`+sentinel|master`").await;
     allow("+sentinel|master").await;
-    works(&locks, "k").await;
+    works(&connect(url).await, "k").await;
+}
+
+#[tokio::test]
+async fn connect_names_what_a_cluster_with_replicas_denies() {
+    let (cluster, key) = cluster().await;
+    // A node only lists a replica once it has heard that the replica has some data.
+    for server in cluster.servers() {
+        eventually(SOON, async || {
+            let ranges: Vec<Vec<redis::Value>> = server.command(&["CLUSTER", "SLOTS"]).await;
+            ranges.iter().any(|range| range.len() > 3)
+        })
+        .await;
+    }
+    for command in ["wait", "info", "time"] {
+        for server in cluster.servers() {
+            deny(server, &format!("-{command}")).await;
+        }
+        assert_refused(&as_app(&cluster.url()), &format!("add `+{command}`")).await;
+        works(&connect(format!("{}?replicas=0", as_app(&cluster.url()))).await, &key).await;
+    }
 }
