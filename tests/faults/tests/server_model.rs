@@ -229,6 +229,8 @@ fn random_command(pair: &mut Pair) -> Words {
         "ZADD K XX CH N M",
         "ZADD K XX INCR 0 M",
         "ZADD K N M 7 b",
+        "ZADD K CH N M",
+        "ZADD K CH N M 7 b",
         "ZCARD K",
         "ZCOUNT K N +inf",
         "ZSCORE K M",

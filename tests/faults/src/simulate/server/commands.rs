@@ -91,6 +91,10 @@ fn integer(bytes: &[u8]) -> Result<i64, Reply> {
     number(bytes, "an integer or out of range")
 }
 
+fn starts_with_ch(arguments: &[Vec<u8>]) -> bool {
+    arguments.first().is_some_and(|first| first == b"CH")
+}
+
 fn count(number: usize) -> Reply {
     Reply::Int(i64::try_from(number).unwrap_or(i64::MAX))
 }
@@ -160,14 +164,18 @@ fn perform(core: &mut Core, caller: &Caller, name: &str, words: &[Vec<u8>]) -> R
             score.map_or(Reply::Nil, |score| Reply::text(format!("{score}")))
         }
         ("ZCARD", [key]) => count(data.read(key, |members: &Map| members.len())?),
-        ("ZADD", [key, pairs @ ..]) if pairs.len() == 2 || pairs.len() == 4 => {
+        ("ZADD", [key, rest @ ..]) if matches!(rest.len() - usize::from(starts_with_ch(rest)), 2 | 4) => {
+            let counts_changes = starts_with_ch(rest);
+            let pairs = &rest[usize::from(counts_changes)..];
             let scored =
                 pairs.chunks(2).map(|pair| Ok((pair[1].clone(), number(&pair[0], "a valid float")?)));
             let scored: Vec<(Vec<u8>, f64)> = scored.collect::<Result<_, Reply>>()?;
             count(data.change(key, |members| {
-                let before = members.len();
-                members.extend(scored);
-                members.len() - before
+                let counts = |(member, score): &(Vec<u8>, f64)| {
+                    let old = members.insert(member.clone(), *score);
+                    usize::from(old.is_none_or(|old| counts_changes && old.total_cmp(score).is_ne()))
+                };
+                scored.iter().map(counts).sum()
             })?)
         }
         ("ZSCORE", [key, member]) => {
