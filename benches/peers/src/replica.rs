@@ -6,26 +6,34 @@ use distlock::LockManager;
 use test_support::RedisServer;
 use tokio::{runtime::Builder, task::JoinSet};
 
-use crate::{Outcome, measure::quantile};
+use crate::{Outcome, free_key::as_if_remote, measure::quantile};
 
 /// Prints the locks per second of one task and of 64, each on its own key.
 pub fn run(rounds: usize) -> Outcome<()> {
     let primary = RedisServer::start();
     Builder::new_multi_thread().enable_all().build()?.block_on(async {
         let _replica = primary.start_replica_at(primary.port()).await;
-        let connect = |query| LockManager::connect(format!("{}{query}", primary.url()));
-        let managers = [connect("").await?, connect("?replicas=0").await?];
-        for (tasks, cycles) in [(1, 1000), (64, 200)] {
+        let (local, remote) = (primary.url(), as_if_remote(&primary.url()));
+        for (label, url, tasks, cycles) in [
+            ("one task", &local, 1, 1000),
+            ("64 tasks", &local, 64, 200),
+            ("TCP_NODELAY, 64 tasks", &remote, 64, 200),
+        ] {
+            let connect = |query| LockManager::connect(format!("{url}{query}"));
+            let managers = [connect("").await?, connect("?replicas=0").await?];
             let mut rates = [Vec::new(), Vec::new()];
             for round in 0..rounds {
                 for which in [round % 2, 1 - round % 2] {
                     rates[which].push(locks_per_second(&managers[which], tasks, cycles).await?);
                 }
             }
-            let ratios: Vec<_> = rates[0].iter().zip(&rates[1]).map(|(waiting, plain)| waiting / plain).collect();
+            let ratios: Vec<_> =
+                rates[0].iter().zip(&rates[1]).map(|(waiting, plain)| waiting / plain).collect();
             let [low, median, high] = [0.25, 0.5, 0.75].map(|of| quantile(ratios.clone(), of));
             let [waiting, plain] = rates.map(|rates| quantile(rates, 0.5));
-            println!("{tasks} tasks: {waiting:.0} against {plain:.0} per second, or {median:.2} ({low:.2} to {high:.2})");
+            println!(
+                "{label}: {waiting:.0} against {plain:.0} per second, or {median:.2} ({low:.2} to {high:.2})"
+            );
         }
         Ok(())
     })
