@@ -89,6 +89,8 @@ async fn long_freeze_of_a_node() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long"]
 async fn long_failover() {
-    let far = DistantCluster::start(RedisCluster::start_with_replicas, 20).await;
+    // Replicas also connect to the announced ports, so a grant crosses a proxy twice. With 20 ms each, a healthy call would
+    // take about as long as the hasty callers wait.
+    let far = DistantCluster::start(RedisCluster::start_with_replicas, 10).await;
     recovers_from("Redis Cluster, failover", async || far.manager(), far.fail_over()).await;
 }
