@@ -91,8 +91,9 @@ impl Deployments {
         for server in &servers {
             proxies.push(with_edited_info(server, pattern, replacement).await);
         }
-        let (node, node_port) = (&servers[0], proxies[0].port().to_string());
-        node.command::<()>(&["CONFIG", "SET", "cluster-announce-port", &node_port]).await;
+        let (node, node_port) = (&mut servers[0], proxies[0].port().to_string());
+        // Redis 6.2 only applies this setting to its own slots at startup.
+        node.restart_with(&["--cluster-announce-port", &node_port]);
         let slots: Vec<_> = (0..16_384).map(|slot: u16| slot.to_string()).collect();
         let add_slots = ["CLUSTER", "ADDSLOTS"].into_iter().chain(slots.iter().map(String::as_str));
         node.command::<()>(&add_slots.collect::<Vec<_>>()).await;

@@ -182,6 +182,16 @@ impl RedisServer {
         self.start_again();
     }
 
+    /// Like [`restart`](Self::restart), with more command-line settings.
+    ///
+    /// # Panics
+    ///
+    /// If the server does not start.
+    pub fn restart_with(&mut self, settings: &[&str]) {
+        self.settings.extend(settings.iter().map(ToString::to_string));
+        self.restart();
+    }
+
     /// Starts a server that was [stopped](Self::stop).
     ///
     /// # Panics
