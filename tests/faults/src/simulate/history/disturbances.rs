@@ -74,7 +74,9 @@ impl History {
         };
         // A lease that was handed over within the process is that of several calls.
         let have_keys: Vec<_> = (0..self.calls.len()).filter(has_its_key).collect();
-        if !(is_disturbed || has_stood_still || self.plan.leaves_leases())
+        // `shutdown` only waits for one response timeout, 1 s, for a release that its caller has stopped polling.
+        let stalls = |call: &CallId| self.calls[*call].plan.release_stalls_for.is_some_and(|ms| ms >= 1000);
+        if !(is_disturbed || has_stood_still || self.plan.leaves_leases() || have_keys.iter().any(stalls))
             && have_keys.iter().all(|call| self.calls[*call].plan.at_least == 0)
             && let Some(call) = have_keys.first()
         {
