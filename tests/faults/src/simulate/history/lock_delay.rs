@@ -100,8 +100,12 @@ impl History {
         if !is_placeholder(&owner) || owner.get(..18) != former.get(..18) {
             return;
         }
-        let allowance = |call: &CallRecord| Some(self.kept_until(call)? - call.ended?.at);
-        // A shutdown also releases guards that are still in use.
+        // A shutdown also releases guards that are still in use, so their period can start before they end.
+        let allowance = |call: &CallRecord| {
+            let ended_at = call.ended?.at;
+            let released_at = self.given_up.get(&call.process).map_or(ended_at, |at| ended_at.min(*at));
+            Some(self.kept_until(call)? - released_at)
+        };
         let allowances: Option<Vec<_>> = self.holders_of(former).map(allowance).collect();
         let Some(allowed) = allowances.into_iter().flatten().max() else { return };
         let kept = expiry.saturating_sub(data.now);
