@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::grant_delay::field;
+use super::info::field;
 
 /// The replication state of a server.
 pub(super) struct Replication {
