@@ -14,6 +14,7 @@ use tokio::sync::{Notify, OnceCell};
 
 use super::{
     keys::{self, RedisKey},
+    replication::HasReplicas,
     subscriptions::{CheckError, Subscriptions},
     trust::Trust,
     waiters::Waiters,
@@ -53,6 +54,8 @@ pub(crate) struct Channel {
 pub(super) struct Listeners {
     pub(super) waiters: Arc<Waiters>,
     pub(super) changes: Arc<Changes>,
+    /// With replicas, a hand-over message only wakes its waiter.
+    pub(super) has_replicas: HasReplicas,
 }
 
 impl Channel {
@@ -124,7 +127,7 @@ impl Listeners {
     /// Dispatches a push message. Returns `true` if the connection is closed or must be discarded.
     pub(super) fn on_push(&self, channel: &Channel, push: &PushInfo) -> bool {
         match push.kind {
-            PushKind::Message => self.waiters.on_message(&channel.name, &push.data),
+            PushKind::Message => self.waiters.on_message(&channel.name, &push.data, self.has_replicas.get()),
             PushKind::Invalidate => self.changes.changed(&push.data),
             PushKind::Disconnection => {
                 self.on_connection_lost(channel);

@@ -158,6 +158,7 @@ impl KeyOp {
                         next,
                         granted,
                         Some(*sent),
+                        self.store.has_replicas(),
                     );
                     // On another thread, the nominee's own release may have overtaken this grant. A shutdown does not
                     // wait for the task that releases unwanted keys, which still covers a failure here.

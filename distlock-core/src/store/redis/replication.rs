@@ -1,8 +1,27 @@
-//! Reads what `INFO` reports about a primary's replicas.
+//! What a store knows about its replicas, and what `INFO` reports about them.
 
-use std::time::Duration;
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use super::info::field;
+use crate::util::sync::AtomicBool;
+
+/// Whether a store's writes have to wait for replicas. All nodes of a cluster share one, and it is never cleared.
+#[derive(Clone, Default)]
+pub(super) struct HasReplicas(Arc<AtomicBool>);
+
+// The flag guards no other memory.
+impl HasReplicas {
+    pub(super) fn get(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
 
 /// The replication state of a server.
 pub(super) struct Replication {

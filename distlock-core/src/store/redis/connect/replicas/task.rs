@@ -17,10 +17,9 @@ use crate::{
     store::redis::{
         connect::{Route, endpoint::HostPort, verdict::Verdict},
         errors::{Denial, classify, closed, nonsense},
-        replication::{Replication, denial_message},
+        replication::{HasReplicas, Replication, denial_message},
         script::millis,
         settings::Role,
-        waiters::Waiters,
     },
     telemetry::events,
     types::error::{StoreError, StoreErrorKind},
@@ -53,7 +52,7 @@ pub(super) struct Pending {
 pub(super) struct Task {
     pub(super) wire: MultiplexedConnection,
     pub(super) route: Arc<Route>,
-    pub(super) waiters: Arc<Waiters>,
+    pub(super) has_replicas: HasReplicas,
     pub(super) roster: Arc<Mutex<Roster>>,
     pub(super) progress: Arc<Mutex<Progress>>,
     pub(super) primary: Option<HostPort>,
@@ -124,8 +123,7 @@ impl Task {
             let section = if roster.is_update_due(sent) {
                 Some("default")
             } else {
-                (is_repeat || !roster.can_trust_number() || !self.waiters.has_replicas())
-                    .then_some("replication")
+                (is_repeat || !roster.can_trust_number() || !self.has_replicas.get()).then_some("replication")
             };
             (roster.required(), section)
         };
@@ -189,7 +187,7 @@ impl Task {
     /// Applies a report that was requested at `sent`.
     pub(super) fn on_report(&self, report: &Replication, sent: Instant) {
         if !report.replicas.is_empty() {
-            self.waiters.expect_replicas();
+            self.has_replicas.set();
         }
         let interval = if report.has_candidates { UPDATE_INTERVAL } else { SEARCH_INTERVAL };
         self.progress.lock().next_search_at = Some(sent + interval);
