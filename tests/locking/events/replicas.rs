@@ -6,11 +6,11 @@ use tracing::Level;
 use super::{SOON, recorder::Recorder, run};
 use crate::long_timeouts;
 
-const GIVEN_UP: &str = "replica is down or lagging; no longer waiting for it";
+const SKIPPED: &str = "replica is down or lagging; no longer waiting for it";
 const RETURNED: &str = "replica has caught up; waiting for it again";
 
 #[test]
-fn a_replica_that_sends_heartbeats_but_lags_is_given_up_until_it_keeps_up() {
+fn a_replica_that_sends_heartbeats_but_lags_is_skipped_until_it_keeps_up() {
     let (recorder, _guard) = Recorder::start();
     let primary = RedisServer::start();
     run(async {
@@ -36,7 +36,7 @@ fn a_replica_that_sends_heartbeats_but_lags_is_given_up_until_it_keeps_up() {
         lock().await;
         assert!(primary.calls(&["wait"]).await > waits);
 
-        for (message, level) in [(GIVEN_UP, Level::WARN), (RETURNED, Level::INFO)] {
+        for (message, level) in [(SKIPPED, Level::WARN), (RETURNED, Level::INFO)] {
             let [event] = &recorder.events(message)[..] else { panic!("{:?}", recorder.events(message)) };
             assert_eq!(
                 (event.level, event.field("replica")),

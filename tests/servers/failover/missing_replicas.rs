@@ -36,10 +36,10 @@ async fn the_loss_of_a_short_lease_names_the_replica() {
 
 /// `WAIT 1` is satisfied by either replica.
 #[tokio::test]
-async fn a_replica_that_was_given_up_does_not_stand_in_for_the_other() {
+async fn a_replica_that_was_skipped_does_not_stand_in_for_the_other() {
     let primary = RedisServer::start();
     let links = [Proxy::to(primary.port()).await, Proxy::to(primary.port()).await];
-    let _given_up = primary.start_replica_at(links[0].port()).await;
+    let _skipped = primary.start_replica_at(links[0].port()).await;
     let counted = primary.start_replica_at(links[1].port()).await;
     let locks = connect_with_default_wait(&primary.url()).await;
     links[0].let_replies_flow(false);
@@ -48,7 +48,7 @@ async fn a_replica_that_was_given_up_does_not_stand_in_for_the_other() {
     let guard = locks.lock("k").ttl(Duration::from_secs(8)).renew(false).acquire().await.unwrap();
     links[1].let_replies_flow(false);
     links[0].let_replies_flow(true);
-    // This renewal waits for 2 s, which is too short to give up the second replica.
+    // This renewal waits for 2 s, which is too short to skip the second replica.
     let error = guard.renew().await.unwrap_err();
     assert!(error.to_string().contains(&format!("127.0.0.1:{}", counted.port())), "{error}");
 }

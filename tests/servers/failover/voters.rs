@@ -1,4 +1,4 @@
-//! A replica is only given up while the sentinels or the cluster's primaries reach its primary.
+//! A replica is only skipped while the sentinels or the cluster's primaries reach its primary.
 
 use distlock::{LockManager, StoreErrorKind};
 use test_support::{RedisCluster, RedisServer, Watched, eventually};
@@ -62,7 +62,7 @@ async fn a_clusters_primary_that_is_cut_off_grants_nothing() {
 }
 
 #[tokio::test]
-async fn a_cluster_gives_up_a_dead_replica_unless_their_number_is_set() {
+async fn a_cluster_skips_a_dead_replica_unless_their_number_is_set() {
     let (mut cluster, key) = cluster().await;
     let locks = connect(cluster.url()).await;
     let fixed = connect_with_default_wait(&format!("{}?replicas=1", cluster.url())).await;

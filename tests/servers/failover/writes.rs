@@ -92,7 +92,7 @@ async fn a_distant_replica_fails_no_call_under_steady_traffic() {
     let fixed = long_timeouts::builder().url(servers.primary.url()).replicas(1).connect().await.unwrap();
     for (name, locks) in [("default", &servers.locks), ("fixed", &fixed)] {
         let (mut calls, mut started) = (JoinSet::new(), 0);
-        // This is long enough to give up a replica.
+        // This is long enough to skip a replica.
         while started < 400 || started - calls.len() < 100 {
             calls.spawn(locks.lock(format!("{name}:{started}")).run(async {}));
             started += 1;

@@ -65,7 +65,7 @@ impl Task {
     pub(super) async fn run(mut self, mut requests: mpsc::UnboundedReceiver<Reply>) {
         // The sentinels have just responded, but may be down by the first write. That write would report an error again.
         if self.primary.is_some() && self.route.settings.replicas.is_none() {
-            let _ = self.give_up_overdue_replicas().await;
+            let _ = self.skip_overdue_replicas().await;
         }
         loop {
             let is_repeat = !self.pending.is_empty();
@@ -139,7 +139,7 @@ impl Task {
         self.set_offsets(&report, have);
         self.confirm_by_roster();
         if self.pending.iter().any(|write| !write.reply.is_closed()) {
-            self.give_up_overdue_replicas().await?;
+            self.skip_overdue_replicas().await?;
             self.confirm_by_roster();
         }
         if !self.pending.is_empty() && have >= required {
@@ -228,7 +228,7 @@ impl Task {
         }
     }
 
-    async fn give_up_overdue_replicas(&mut self) -> Result<(), StoreError> {
+    async fn skip_overdue_replicas(&mut self) -> Result<(), StoreError> {
         let Some(overdue) = self.roster.lock().begin_verdict(Instant::now()) else { return Ok(()) };
         let verdict =
             if let Some((sentinels, primary)) = self.route.sentinels.as_ref().zip(self.primary.as_ref()) {
@@ -238,9 +238,9 @@ impl Task {
             } else {
                 self.cluster_verdict(overdue.max_pong_age).await?
             };
-        let given_up = self.roster.lock().end_verdict(overdue, verdict);
-        for replica in given_up {
-            events::replica_given_up(&self.route.endpoint.address, &replica);
+        let skipped = self.roster.lock().end_verdict(overdue, verdict);
+        for replica in skipped {
+            events::replica_skipped(&self.route.endpoint.address, &replica);
         }
         Ok(())
     }
