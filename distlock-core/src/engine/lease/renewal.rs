@@ -1,6 +1,6 @@
 //! When a lease is renewed, and what a renewal changes.
 
-use std::mem::replace;
+use std::{mem::replace, sync::atomic::Ordering::Relaxed};
 
 use tokio::time::Instant;
 
@@ -36,11 +36,18 @@ impl Lease {
         deadline.min(sent + (self.state.lock().lasts / RENEWALS_PER_TTL).mul_f64(part))
     }
 
+    /// Stops the keeper's renewals, so that the lease expires unless its guard renews it.
+    pub(crate) fn stop_renewing(&self) {
+        // The flag guards no other memory, and one more renewal is harmless.
+        self.is_renewal_stopped.store(true, Relaxed);
+    }
+
     /// Whether the keeper has to renew the lease.
     pub(crate) fn needs_renewal(&self) -> bool {
         // With several keys, `max_hold` and `renew = false` apply to the last lease. The others expire after
         // it.
         self.last_of_set().is_none_or(|last| last.check().is_ok())
+            && !self.is_renewal_stopped.load(Relaxed)
             // A handed-over lease may be shorter than the TTL. It is renewed once, even with `renew = false`.
             && (self.options.renew || self.state.lock().lasts < self.options.ttl)
     }
