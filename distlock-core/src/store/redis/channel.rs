@@ -14,6 +14,7 @@ use tokio::sync::{Notify, OnceCell};
 
 use super::{
     keys::{self, RedisKey},
+    records_pause::RecordsPause,
     replication::HasReplicas,
     subscriptions::{CheckError, Subscriptions},
     trust::Trust,
@@ -49,13 +50,14 @@ pub(crate) struct Channel {
     pub(super) subscriptions: Arc<Subscriptions>,
 }
 
-/// The receivers of the push messages from all connections of a store.
+/// The receivers of the push messages and other events from all connections of a store.
 #[derive(Clone, Default)]
 pub(super) struct Listeners {
     pub(super) waiters: Arc<Waiters>,
     pub(super) changes: Arc<Changes>,
     /// With replicas, a hand-over message only wakes its waiter.
     pub(super) has_replicas: HasReplicas,
+    pub(super) records_pause: Arc<RecordsPause>,
 }
 
 impl Channel {
