@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 mod cluster;
 mod file;
+mod finished_work;
 mod postgres;
 mod redis;
 mod releases;
