@@ -18,6 +18,9 @@ pub(super) struct Bound {
 /// [`History::judge_waiting`] has a tighter bound for each call.
 const BELOW_HEARTBEAT: u64 = 900;
 
+/// How long a fault can delay a call with `once`, so that late records go first, in us.
+pub(super) const RECORDS_PAUSE: u64 = 5_000_000;
+
 /// The bounds that hold in a schedule, by its faults.
 pub(super) fn of(history: &History) -> impl Iterator<Item = Bound> {
     let (plan, longest) = (&history.plan, history.longest());
@@ -63,6 +66,8 @@ pub(super) fn judge(history: &mut History) {
             Wait::For(ms) => Some(ms * 1000),
             Wait::Forever => None,
         };
+        let outages = call.plan.once.map_or(0, |_| history.plan.faults.len() + history.plan.stops.len());
+        let waits = waits.map(|waits| waits + outages as u64 * RECORDS_PAUSE);
         let got = call.granted.as_ref().map(|granted| granted.when.at).or(returned);
         let waited = ("waited", Some(call.started.at), got, waits);
         let released =

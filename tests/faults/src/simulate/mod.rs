@@ -72,10 +72,45 @@ use plan::{Fault, Kinds, Plan, seconds};
 /// - 41025783: a read-only server rejects the request of a queued waiter.
 /// - 72011459: a key is handed to a cancelled waiter, and the server stalls during its release.
 /// - 19: a guard with `once` is released after its function was cancelled.
-pub const ONCE_BROKEN: [u64; 31] = [
-    48, 53, 115, 525, 720, 1135, 1294, 1741, 3593, 3876, 6244, 7274, 7713, 9484, 48_471, 202_962, 402_643,
-    409_609, 707_284, 1_000_215, 1_008_204, 4_009_290, 4_023_387, 7_010_958, 8_011_578, 33_000_885,
-    34_066_043, 39_042_095, 41_025_783, 72_011_459, 19,
+/// - 104: a call is dropped before its completion record is stored, while another call waits.
+/// - 1799145441023: with `--unfair`, a release that is no longer polled outlasts a shutdown.
+/// - 1799200000732, 1799200000789: a shutdown releases a guard that is still in use, and its key is kept for a while.
+pub const ONCE_BROKEN: [u64; 35] = [
+    48,
+    53,
+    115,
+    525,
+    720,
+    1135,
+    1294,
+    1741,
+    3593,
+    3876,
+    6244,
+    7274,
+    7713,
+    9484,
+    48_471,
+    202_962,
+    402_643,
+    409_609,
+    707_284,
+    1_000_215,
+    1_008_204,
+    4_009_290,
+    4_023_387,
+    7_010_958,
+    8_011_578,
+    33_000_885,
+    34_066_043,
+    39_042_095,
+    41_025_783,
+    72_011_459,
+    19,
+    104,
+    1_799_145_441_023,
+    1_799_200_000_732,
+    1_799_200_000_789,
 ];
 
 /// How many of the regression seeds, from the first, were recorded without lock delays. A delay would move their calls

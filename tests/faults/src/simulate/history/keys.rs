@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{BLOCKER, CallRecord, History, lock_name, readers};
 use crate::simulate::{
+    bounds::RECORDS_PAUSE,
     hosts::FORKED,
     plan::{Asks, KEYS},
     server::data::{Data, Value, in_order},
@@ -135,8 +136,18 @@ impl History {
         if self.keys[key].holder.as_deref() == Some(BLOCKER) {
             return;
         }
+        self.waited_with(key, false);
+        self.waited_with(key, true);
+    }
+
+    /// Measures the waits of the calls that use `once`, or of the others.
+    fn waited_with(&mut self, key: usize, uses_once: bool) {
         let now = self.now();
-        let waiting = self.calls.iter().filter(|call| self.waits(call, key, now));
+        let paused = if uses_once && !self.plan.is_quiet() { RECORDS_PAUSE } else { 0 };
+        let waiting = self
+            .calls
+            .iter()
+            .filter(|call| self.waits(call, key, now) && call.plan.once.is_some() == uses_once);
         let Some(waits_since) = waiting.map(|call| self.live_since(call, now)).min() else { return };
         let KeyWatch { holder, since, .. } = &self.keys[key];
         let since = waits_since.max(*since);
@@ -147,9 +158,9 @@ impl History {
         };
         let unused = self.unused(key, waits_since);
         let longest = &mut self.keys[key].longest;
-        longest.free = longest.free.max(free);
+        longest.free = longest.free.max(free.saturating_sub(paused));
         longest.in_vain = longest.in_vain.max(in_vain);
-        longest.unused = longest.unused.max(unused);
+        longest.unused = longest.unused.max(unused.saturating_sub(paused));
     }
 
     /// For how long a key is held after its body has ended, while a live call waits.

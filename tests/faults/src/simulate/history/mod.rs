@@ -287,6 +287,7 @@ impl History {
         let has_lease = remaining > 0 && !self.is_excused(id);
         if has_lease {
             self.check_delay_has_ended(id);
+            self.check_finished_work_keeps_its_key(id);
         }
         let others = if has_lease { 0..self.calls.len() } else { 0..0 };
         for other in others {

@@ -18,6 +18,26 @@ impl History {
         self.calls[id].succeeded = Some(self.stamp());
     }
 
+    /// Checks that a call with `once` does not get its key while finished work has a valid lease. That lease is only
+    /// released after the record is stored, even if its call has been dropped.
+    pub(super) fn check_finished_work_keeps_its_key(&mut self, id: CallId) {
+        let (now, call) = (self.now(), &self.calls[id]);
+        let keeps_key = |(other, first): (CallId, &CallRecord)| {
+            let (Some(succeeded), Some(window)) = (first.succeeded, first.plan.once) else { return false };
+            first.plan.key == call.plan.key
+                && now < first.valid_until
+                && now + EXPIRY_TOLERANCE < succeeded.at + window * 1000
+                && !first.is_lost
+                && !self.is_excused(other)
+        };
+        if call.plan.once.is_some()
+            && self.plan.clocks_agree()
+            && let Some(other) = self.calls.iter().enumerate().position(keeps_key)
+        {
+            self.violated(format!("call {id} repeats the work of call {other}, whose lease is still valid"));
+        }
+    }
+
     /// Records that the call failed with `LockError::AlreadyDone`.
     pub fn already_done(&mut self, id: CallId) {
         let call = &self.calls[id];

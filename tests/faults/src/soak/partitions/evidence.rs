@@ -55,6 +55,11 @@ impl Evidence {
         Log::read_all(self.logs.iter().map(|(_, log)| log), 0)
     }
 
+    /// Reads the record of each client separately.
+    pub(super) fn read_each(&self) -> io::Result<Vec<(Ipv4Addr, Record)>> {
+        self.logs.iter().map(|(address, log)| Ok((*address, log.read(0)?))).collect()
+    }
+
     /// Adds a line to the timeline, with the time of the records and that of the servers' logs.
     pub(super) fn write(&self, text: &str) -> io::Result<()> {
         let wall = unix_time();
