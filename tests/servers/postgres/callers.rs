@@ -113,38 +113,3 @@ async fn a_tenants_transaction_commits_after_it_has_reset_its_role() {
     lock.commit(tx).await.unwrap();
     assert_eq!(db.count("writes").await, 1);
 }
-
-#[distributed_lock(key = "payment", locks = locks, once = "1h", detach = false, guard = lock)]
-async fn pay(locks: &LockManager, tx: &mut PgTransaction<'_>) -> Result<(), Error> {
-    Ok(lock.check(tx).await?)
-}
-
-#[distributed_lock(key = "payment", locks = locks, once = "1h", detach = false)]
-#[distributed_lock(key = "account", locks = locks, guard = lock)]
-async fn pay_with_the_inner_guard(locks: &LockManager, tx: &mut PgTransaction<'_>) -> Result<(), Error> {
-    Ok(lock.check(tx).await?)
-}
-
-#[tokio::test]
-async fn check_fails_under_the_once_of_its_function_and_nothing_is_recorded() {
-    let db = Database::start().await;
-    let mut connection = connect(&db.server.url()).await;
-    for is_inner in [false, true] {
-        let mut tx = connection.begin().await.unwrap();
-        let paid = if is_inner {
-            pay_with_the_inner_guard(&db.locks, &mut tx).await
-        } else {
-            pay(&db.locks, &mut tx).await
-        };
-        assert!(
-            matches!(&paid, Err(Error::Sqlx(error)) if error.to_string().contains("use `commit_done`")),
-            "{paid:?}"
-        );
-        tx.rollback().await.unwrap();
-        assert_eq!(db.count("distlock.completions").await, 0);
-    }
-
-    let lock = db.locks.lock("payment").once(SOON).acquire_once().await.unwrap();
-    let mut client = db.server.client().await;
-    assert_eq!(sqlstate(lock.check(&mut client.transaction().await.unwrap()).await), "22023");
-}

@@ -1,14 +1,13 @@
-//! One transaction that calls a function with `once` for each of its rows.
+//! One transaction that calls a locked function for each of its rows.
 
 use distlock::{LockManager, distributed_lock};
 use tokio_postgres::Transaction;
 
 use super::{commit::Error, database::Database};
 
-/// Uses a ticket, because `check` rejects `once`.
-#[distributed_lock(key = "row:{row}", locks = locks, once = "1h", guard = lock, detach = false)]
+#[distributed_lock(key = "row:{row}", locks = locks, guard = lock)]
 async fn import_row(locks: &LockManager, tx: &mut Transaction<'_>, row: i64) -> Result<(), Error> {
-    tx.execute("SELECT distlock.check($1)", &[&lock.ticket()]).await?;
+    lock.check(tx).await?;
     Ok(tx.batch_execute("INSERT INTO writes DEFAULT VALUES").await?)
 }
 
@@ -25,7 +24,7 @@ async fn import(db: &Database, rows: i64) {
     }
     assert_eq!(entries[0], entries[1], "entries in the lock table, after two rows and at the end");
     tx.commit().await.unwrap();
-    assert_eq!((db.count("writes").await, db.count("distlock.completions").await), (rows, rows));
+    assert_eq!(db.count("writes").await, rows);
 }
 
 #[tokio::test]

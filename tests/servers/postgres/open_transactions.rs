@@ -253,9 +253,9 @@ async fn a_transaction_with_many_keys_is_looked_up_once() {
     let lock = db.locks.lock_all((0..50).map(|n| format!("key:{n}"))).acquire().await.unwrap();
     let _transaction = checked(&db, &lock).await;
     lock.release().await.unwrap();
-    db.execute("BEGIN; SELECT distlock.list_4(false, '', '', 0)").await;
+    db.execute("BEGIN; SELECT distlock.list_5(false, '', '', 0)").await;
     assert_eq!(db.count("distlock.holders").await, 50);
-    let calls = "SELECT pg_stat_get_xact_function_calls('distlock.checking_transactions_4'::regproc)";
+    let calls = "SELECT pg_stat_get_xact_function_calls('distlock.checking_transactions_5'::regproc)";
     assert_eq!(db.value::<i64>(calls).await, 2);
 }
 

@@ -10,7 +10,7 @@ const ENTRIES_READ: &str = "SELECT sum(pg_stat_get_xact_tuples_returned(indexrel
 #[tokio::test]
 async fn a_lookup_does_not_read_the_records_of_other_keys() {
     let db = Database::start_with(&["autovacuum=off"]).await;
-    let lookups = "SELECT distlock.apply_4(
+    let lookups = "SELECT distlock.apply_5(
         actions => '{read_record,inspect,forget,correct_record}', key_ids => '{id,id,id,id}', lock_keys => NULL,
         callers => '{NULL,NULL,owner,owner}', leases_ms => NULL, permit_counts => NULL, lease_permits => '{0,0,0,0}',
         are_fenced => NULL, waits_us => NULL, windows_ms => NULL, payloads => NULL, expected_runs => NULL,

@@ -4,6 +4,7 @@ use distlock::{LockManager, distributed_lock};
 use sqlx::{Acquire, PgConnection};
 
 use super::{
+    LONG,
     commit::{Error, connect, insert},
     database::Database,
 };
@@ -41,6 +42,20 @@ async fn a_payment_takes_two_requests_and_two_durable_commits_and_a_replay_takes
     assert_eq!((requests() - before, db.count("commits WHERE is_durable").await), (2, 2));
     assert_eq!(pay(&db.locks, &mut connection, 1).await.unwrap(), 1);
     assert_eq!((requests() - before, db.count("commits WHERE is_durable").await), (3, 2));
+}
+
+#[tokio::test]
+async fn a_checked_commit_under_once_takes_one_query_before_its_commit() {
+    let db = Database::start_with(&["log_statement=all", "log_line_prefix=%a:"]).await;
+    let mut connection = connect(&format!("{}?application_name=shop", db.server.url())).await;
+    let statements = || db.server.log().lines().filter(|line| line.starts_with("shop:LOG:")).count();
+    let older = connection.begin().await.unwrap();
+    let lock = db.locks.lock("job").once(LONG).acquire_once().await.unwrap();
+    let before = statements();
+    lock.commit(older).await.unwrap();
+    assert_eq!(statements() - before, 2);
+    lock.commit(connection.begin().await.unwrap()).await.unwrap();
+    assert_eq!(statements() - before, 2 + 3);
 }
 
 /// Pgpool-II and `PgDog` can send a `SELECT` to a standby unless it starts with this comment.

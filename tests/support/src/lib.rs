@@ -36,7 +36,7 @@ pub use proxy::Proxy;
 pub use redis_cluster::RedisCluster;
 pub use redis_server::RedisServer;
 pub use rewriting_proxy::{RewritingProxy, Words};
-pub use schemas::{VERSION_1, VERSION_2, VERSION_3};
+pub use schemas::{VERSION_1, VERSION_2, VERSION_3, VERSION_4};
 pub use scratch::{NOBODY, unprivileged, user_id};
 pub use sentinels::Watched;
 pub use shipments::{Shipments, Warehouse};

@@ -8,3 +8,6 @@ pub const VERSION_2: &str = include_str!("../schemas/version_2.sql");
 
 /// The script of a44b3ae0.
 pub const VERSION_3: &str = include_str!("../schemas/version_3.sql");
+
+/// The script of b95bb8ee.
+pub const VERSION_4: &str = include_str!("../schemas/version_4.sql");

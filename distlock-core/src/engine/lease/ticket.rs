@@ -3,7 +3,7 @@
 #![cfg_attr(not(feature = "postgres"), expect(dead_code, reason = "only PostgreSQL has tickets"))]
 
 use std::any::Any;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Weak, atomic::Ordering::Relaxed};
 
 use super::{Lease, commits::Commits};
 use crate::{
@@ -18,6 +18,8 @@ pub(crate) struct TicketState {
     pub(crate) replay: std::sync::OnceLock<ReplaySettings>,
     /// Whether the lease belongs to an attribute with `guard`, whose function decides what that guard records.
     pub(crate) has_guard_variable: AtomicBool,
+    /// Whether the lease's function calls `commit_done` or `done_ticket`, which it may not have reached yet.
+    pub(crate) expects_commit_done: AtomicBool,
     /// The locks of this manager that the guard was acquired under, and the other attributes of its function. Like the
     /// next list, this one is kept on the guard's last lease, and has the last lease of each lock.
     neighbours: Mutex<Vec<(WeakLease, Relation)>>,
@@ -104,6 +106,7 @@ impl TicketState {
             #[cfg(feature = "replay")]
             replay: std::sync::OnceLock::new(),
             has_guard_variable: AtomicBool::new(false),
+            expects_commit_done: AtomicBool::new(false),
             neighbours: Mutex::default(),
             around_runs: Mutex::default(),
             recorder: Mutex::default(),
@@ -135,6 +138,11 @@ impl TicketState {
 
     pub(crate) fn recorder(&self) -> Recorder {
         self.recorder.lock().clone()
+    }
+
+    /// Returns whether the library will store the completion record, outside the user's transaction.
+    pub(crate) fn has_separate_record(&self) -> bool {
+        !self.expects_commit_done.load(Relaxed) && !matches!(*self.recorder.lock(), Recorder::Transaction(_))
     }
 
     pub(crate) fn leave_record_to_transaction(&self, progress: Progress) {

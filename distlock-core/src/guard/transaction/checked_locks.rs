@@ -87,11 +87,21 @@ impl<'a> CheckedLocks<'a> {
         others.any(|state| matches!(state.recorder(), Recorder::Transaction(Progress::InDoubt)))
     }
 
-    /// Makes the record of every `once` around the commit depend on that commit, also across `detach`.
-    pub(super) fn tie_onces_to(&self, commit: &Commits) {
+    /// Returns every `once` around the commit, also across `detach`.
+    fn all_onces(&self) -> impl Iterator<Item = (&Lease, &TicketState)> {
         let leases = self.guard.leases().chain(self.others.iter().map(|(lease, _)| &**lease));
         let onces = leases.filter(|lease| lease.options.once.is_some());
-        for state in onces.filter_map(|lease| lease.ticket.as_ref()) {
+        onces.filter_map(|lease| Some((lease, lease.ticket.as_deref()?)))
+    }
+
+    /// Returns the `once` leases that are going to store a record outside the transaction.
+    pub(super) fn separate_onces(&self) -> impl Iterator<Item = (&Lease, &TicketState)> {
+        self.all_onces().filter(|(lease, state)| state.has_separate_record() && lease.check().is_ok())
+    }
+
+    /// Makes the record of every `once` around the commit depend on that commit.
+    pub(super) fn tie_onces_to(&self, commit: &Commits) {
+        for (_, state) in self.all_onces() {
             state.depend_on(commit);
         }
     }

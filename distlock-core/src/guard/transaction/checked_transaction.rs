@@ -9,7 +9,7 @@ use super::{
     SqlTransaction,
     checked_locks::CheckedLocks,
     record::Record,
-    ticket::{ANOTHER_STORE, MaySkip},
+    ticket::{ANOTHER_STORE, AfterCheck, MaySkip},
 };
 use crate::{
     engine::lease::{Commits, Lease},
@@ -29,7 +29,7 @@ const MAY_BE_LOST: [&str; 2] = ["DL001", "40001"];
 #[derive(Clone, Copy)]
 pub(super) enum Statement<'a> {
     /// `distlock.check`
-    Check,
+    Check(AfterCheck),
     /// `distlock.done`, which also stores the records, with this JSON as their result.
     Done { records: &'a [Record], json: Option<&'a str> },
 }
@@ -37,14 +37,21 @@ pub(super) enum Statement<'a> {
 impl<'a> Statement<'a> {
     fn records(self) -> &'a [Record] {
         match self {
-            Self::Check => &[],
+            Self::Check(_) => &[],
             Self::Done { records, .. } => records,
+        }
+    }
+
+    fn after(self) -> AfterCheck {
+        match self {
+            Self::Check(after) => after,
+            Self::Done { .. } => AfterCheck::Commits,
         }
     }
 
     async fn run<T: SqlTransaction>(self, transaction: &mut T, ticket: &str) -> Result<String, T::Error> {
         match self {
-            Self::Check => transaction.query_text(CHECK_QUERY, &[Some(ticket)]).await,
+            Self::Check(_) => transaction.query_text(CHECK_QUERY, &[Some(ticket)]).await,
             Self::Done { json, .. } => {
                 transaction.query_text(DONE_QUERY, &[Some(ticket), json.map(to_ascii).as_deref()]).await
             }
@@ -111,14 +118,15 @@ async fn run_check<T: SqlTransaction>(
     transaction: &mut T,
     statement: Statement<'_>,
 ) -> Result<CheckReply, T::Error> {
-    let ticket = locks.ticket(statement.records(), MaySkip::AllEnclosing);
+    let after = statement.after();
+    let ticket = locks.ticket(statement.records(), MaySkip::AllEnclosing, after);
     let reply = CheckReply::parse(&statement.run(transaction, &ticket).await?);
     let skipped = locks.leases().map(|(lease, _)| lease).filter(|lease| reply.has_skipped(lease));
     let lookups: Vec<_> = skipped.map(|lease| exists_on(lease, &reply.run)).collect();
     if join_all(lookups).await.contains(&false) {
         // The snapshot still cannot see the lease, so this fails. Only an error from the server aborts the transaction,
         // which a caller of `check` could otherwise commit.
-        Statement::Check.run(transaction, &locks.ticket(&[], MaySkip::Nothing)).await?;
+        Statement::Check(after).run(transaction, &locks.ticket(&[], MaySkip::Nothing, after)).await?;
     }
     Ok(reply)
 }

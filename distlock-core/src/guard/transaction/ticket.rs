@@ -5,7 +5,7 @@ use std::fmt::Write;
 
 use super::{checked_locks::CheckedLocks, record::Record};
 use crate::{
-    engine::lease::{Lease, Progress, Relation},
+    engine::lease::{Lease, Progress, Relation, TicketState},
     guard::LockGuard,
     util::hex::Hex,
 };
@@ -34,6 +34,15 @@ impl MaySkip {
     }
 }
 
+/// What happens to the transaction after the check.
+#[derive(Clone, Copy)]
+pub(super) enum AfterCheck {
+    /// The user ends it, possibly after a `once` has stored its record.
+    StaysOpen,
+    /// The library commits it, which only leaves it open if it is a savepoint.
+    Commits,
+}
+
 impl LockGuard {
     /// Returns the argument for the SQL function `distlock.check`.
     ///
@@ -57,6 +66,8 @@ impl LockGuard {
     /// can skip such a lock if it was lost before the transaction's snapshot. [`commit`](Self::commit) and
     /// [`check`](Self::check) do not have that limit.
     ///
+    /// Like [`check`](Self::check), the SQL function rejects a transaction that began before a `once` around this call.
+    ///
     /// For `distlock.done`, use [`done_ticket`](Self::done_ticket). `distlock::guide::postgres` has the limits, and
     /// code for several drivers.
     ///
@@ -76,7 +87,7 @@ impl LockGuard {
         let Some(locks) = CheckedLocks::of(self) else { return ANOTHER_STORE.to_owned() };
         let locks = locks.with_call_chain();
         locks.tie_onces_to_unseen_commit();
-        locks.ticket(&[], MaySkip::OnlyAroundCommit)
+        locks.ticket(&[], MaySkip::OnlyAroundCommit, AfterCheck::StaysOpen)
     }
 
     /// Returns the argument for the SQL function `distlock.done`, and leaves the completion record of
@@ -116,13 +127,13 @@ impl LockGuard {
             record.leave_to_transaction(Progress::Unseen);
         }
         locks.tie_onces_to_unseen_commit();
-        locks.ticket(&records, MaySkip::OnlyAroundCommit)
+        locks.ticket(&records, MaySkip::OnlyAroundCommit, AfterCheck::StaysOpen)
     }
 }
 
 impl CheckedLocks<'_> {
     /// Returns the ticket. `distlock.done` stores the `records`, or else only the record of the first `once`.
-    pub(super) fn ticket(&self, records: &[Record], may_skip: MaySkip) -> String {
+    pub(super) fn ticket(&self, records: &[Record], may_skip: MaySkip, after: AfterCheck) -> String {
         let first =
             records.first().map(|record| &*record.lease).or_else(|| self.first_once().map(|lease| &**lease));
         let mut ticket = match first {
@@ -144,14 +155,26 @@ impl CheckedLocks<'_> {
             if record.is_some_and(|record| !record.takes_result) {
                 ticket.push('-');
             }
-            // Writing to a `String` cannot fail.
-            let _ = write!(ticket, "{}:{}", Hex(lease.key.as_str().as_bytes()), state.grant.id.simple());
+            push_grant(&mut ticket, lease, state);
             if record.is_some() && !is_first(lease) {
+                // Writing to a `String` cannot fail.
                 let _ = write!(ticket, ":{}:{}", window_ms(lease), Hex(fingerprint(lease).as_bytes()));
             }
         }
+        for (lease, state) in self.separate_onces() {
+            ticket.push_str(match after {
+                AfterCheck::StaysOpen => ",!",
+                AfterCheck::Commits => ",^",
+            });
+            push_grant(&mut ticket, lease, state);
+        }
         ticket
     }
+}
+
+fn push_grant(ticket: &mut String, lease: &Lease, state: &TicketState) {
+    // Writing to a `String` cannot fail.
+    let _ = write!(ticket, "{}:{}", Hex(lease.key.as_str().as_bytes()), state.grant.id.simple());
 }
 
 fn window_ms(lease: &Lease) -> u128 {

@@ -27,7 +27,7 @@ END $$;
 CREATE OR REPLACE FUNCTION distlock.is_top_level_@(ticket text) RETURNS boolean
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET enable_seqscan = off AS $$
 DECLARE
-  first_key constant text := ltrim(split_part(split_part(ticket, ',', 4), ':', 1), '+?!-');
+  first_key constant text := ltrim(split_part(split_part(ticket, ',', 4), ':', 1), '+?-');
 BEGIN
   RETURN EXISTS (
     SELECT FROM distlock.leases
