@@ -14,7 +14,7 @@ use super::{
 
 #[track_caller]
 fn assert_rejected(result: Result<impl Debug, impl Debug>, case: impl Debug) {
-    let result = format!("{result:?}");
+    let result = describe(result);
     assert!(result.contains("22023") && result.contains("use `commit_done`"), "{case:?}: {result}");
 }
 
