@@ -68,7 +68,7 @@ impl<S: Store> Store for Counted<S> {
     // starve writers. The five methods after this one are that queue, so forward all of them together.
 
     fn capabilities(&self) -> Capabilities {
-        Capabilities::of(&self.store)
+        self.store.capabilities()
     }
 
     fn acquire_or_enqueue(

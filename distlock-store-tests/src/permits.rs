@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use distlock_core::{Acquired, Capabilities, Holder, Store};
+use distlock_core::{Acquired, Holder, Store};
 
 use crate::{
     claim::{Keys, TTL, claim, complete},
@@ -22,7 +22,7 @@ const ALL: &str = "Returns the holders of all of the key's permits, ordered by p
 const LARGE: usize = 300;
 
 pub(crate) async fn check(store: &dyn Store) {
-    let capabilities = Capabilities::of(store);
+    let capabilities = store.capabilities();
     claim(capabilities.permits, GRANTS, "the capability is not set");
     small_semaphore(store).await;
     large_semaphore(store, capabilities.max_permits.min(LARGE)).await;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use distlock_core::{Acquired, Capabilities, HolderKind, Key, Store};
+use distlock_core::{Acquired, HolderKind, Key, Store};
 use tokio::time::sleep;
 
 use crate::{
@@ -21,7 +21,7 @@ const ONE_HOLDER: &str = "While readers hold a key, `inspect` and `list` report 
 const SHORT_TTL: Duration = Duration::from_millis(100);
 
 pub(crate) async fn check(store: &dyn Store) {
-    claim(Capabilities::of(store).shared, SHARES, "the capability is not set");
+    claim(store.capabilities().shared, SHARES, "the capability is not set");
     let keys = Keys::new();
     readers_and_writers_exclude_each_other(store, &keys.key("exclusion")).await;
     each_lease_expires_separately(store, &keys.key("expiry")).await;

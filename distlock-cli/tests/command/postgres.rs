@@ -5,7 +5,7 @@ use std::process::Stdio;
 use distlock_core::PostgresStore;
 use reqwest::StatusCode;
 use serde_json::Value;
-use test_support::{PgBouncer, PostgresServer, VERSION_1, VERSION_2, VERSION_3, eventually};
+use test_support::{PgBouncer, PostgresServer, VERSION_1, VERSION_2, VERSION_3, VERSION_4, eventually};
 
 use crate::{
     SOON,
@@ -76,7 +76,7 @@ async fn psql_can_run_the_printed_schema_twice_on_an_empty_database_and_on_earli
     server.execute("CREATE ROLE app LOGIN").await;
     // This role cannot install what the script has left out.
     let url = socket_url(&server, "app");
-    for earlier_version in ["", VERSION_1, VERSION_2, VERSION_3] {
+    for earlier_version in ["", VERSION_1, VERSION_2, VERSION_3, VERSION_4] {
         for options in [&["--single-transaction"][..], &[]] {
             server.execute(&format!("DROP SCHEMA IF EXISTS distlock CASCADE; {earlier_version}")).await;
             for round in 0..2 {

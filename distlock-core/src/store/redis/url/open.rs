@@ -28,7 +28,7 @@ impl RedisStore {
     /// - `db`, except on a Unix socket. Put the database in the path, as in `redis://host/2`.
     /// - Unknown parameters, and those of other deployments, such as `restart_delay`.
     ///
-    /// With `failover_delay`, a store that wraps this one must return [`Capabilities::of`](crate::Capabilities::of) it.
+    /// With `failover_delay`, a store that wraps this one must forward [`capabilities`](crate::Store::capabilities).
     /// Otherwise the manager cannot reject TTLs that are longer than the delay.
     ///
     /// # Errors
