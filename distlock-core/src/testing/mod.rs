@@ -228,7 +228,7 @@ impl TestLocks {
                 format!("no function or guard holds it, but the release fails with {kind:?}")
             }
             (None, _) if leases.is_delayed(key) => {
-                "its function was cancelled, so it stays locked for the `lock_delay`, 5 s by default; wait for that \
+                "its function was cancelled, so it stays locked for the `lock_delay`, 4 s by default; wait for that \
                  delay, or set `lock_delay = 0` if the function only reads"
                     .to_owned()
             }

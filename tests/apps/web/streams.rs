@@ -177,7 +177,7 @@ async fn sigterm_ends_the_example_and_frees_its_locks_while_a_stream_and_a_webso
     // The cancelled editor has a lock delay, which is much shorter than its TTL.
     assert!(server.keys().await.iter().all(|key| key == "lock:document:7"), "{:?}", server.keys().await);
     let rest_ms: i64 = server.command(&["PTTL", "lock:document:7"]).await;
-    assert!(rest_ms <= 5000, "{rest_ms}");
+    assert!(rest_ms <= 4000, "{rest_ms}");
     response.chunk().await.unwrap_err();
 }
 

@@ -15,7 +15,7 @@ use super::{
 
 const SECOND: Duration = Duration::from_secs(1);
 
-#[distributed_lock(key = "plain:{id}", wait = "1m", max_hold = "5s", locks = locks)]
+#[distributed_lock(key = "plain:{id}", wait = "1m", max_hold = "4s", locks = locks)]
 async fn plain(locks: LockManager, id: u32, work: impl Future<Output = ()>) -> Result<(), LockError> {
     work.await;
     Ok(())
@@ -60,7 +60,7 @@ fn a_dropped_function_is_logged_with_its_key_template_and_delay() {
     assert_eq!(keys(&events), ["plain:42"]);
     assert_eq!((events[0].level, events[0].field("template")), (Level::INFO, "plain:{id}"));
     // The rest of `max_hold` is shorter than the default.
-    assert_eq!(events[0].field("delay"), "4.0");
+    assert_eq!(events[0].field("delay"), "3.0");
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::{future::pending, time::Duration};
 
 use distlock::{LockError, LockManager, LockRequest, LostReason, distributed_lock, store::MemoryStore};
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{A_DAY, lost};
@@ -55,26 +55,26 @@ async fn stacked(locks: &LockManager, max_hold: Duration) -> Result<(), LockErro
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cancelled_function_keeps_its_key_for_five_seconds() {
+async fn a_cancelled_function_keeps_its_key_for_four_seconds() {
     let (one, two) = two_managers();
     cancel_after(SECOND, hangs(&one)).await;
     let retry = one.lock("k").acquire().await;
     assert!(matches!(retry, Err(LockError::Busy { .. })), "{retry:?}");
-    assert_eq!(tenths_until_free(&two, ["k"]).await, [50]);
+    assert_eq!(tenths_until_free(&two, ["k"]).await, [40]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_options_set_and_limit_the_delay() {
     type Configure = fn(LockRequest) -> LockRequest;
     let cases: [(&str, Configure, u128); 10] = [
-        ("default", |request| request, 50),
+        ("default", |request| request, 40),
         ("zero", |request| request.lock_delay(Duration::ZERO), 0),
         ("longer", |request| request.lock_delay(20 * SECOND), 200),
         ("beyond the lease", |request| request.lock_delay(Duration::MAX).renew(false), 287),
         ("a short lease", |request| request.ttl(3 * SECOND).renew(false), 20),
         ("max_hold", |request| request.max_hold(3 * SECOND), 20),
         ("a longer at_least", |request| request.at_least(9 * SECOND), 80),
-        ("a shorter at_least", |request| request.at_least(2 * SECOND), 50),
+        ("a shorter at_least", |request| request.at_least(2 * SECOND), 40),
         ("a semaphore", |request| request.permits(2), 0),
         ("a reader", LockRequest::shared, 0),
     ];
@@ -90,7 +90,7 @@ async fn redlock_has_the_delay_too() {
     let nodes = [(); 3].map(|()| MemoryStore::new());
     let [one, two] = [(); 2].map(|()| redlock_on(nodes.clone()).unwrap());
     cancel_after(SECOND, hangs(&one)).await;
-    sleep(4 * SECOND).await;
+    sleep(3 * SECOND).await;
     assert!(two.lock("k").acquire_or_none().await.unwrap().is_none());
     sleep(2 * SECOND).await;
     two.lock("k").run(async {}).await.unwrap();
@@ -126,7 +126,7 @@ async fn a_leader_has_no_delay() {
 #[tokio::test(start_paused = true)]
 async fn a_call_that_waited_for_longer_than_it_ran_has_at_most_four_times_its_running_time() {
     // The wait, the running time and the delay, in tenths of a second.
-    for (waits, runs, expected) in [(9, 1, 4), (9, 8, 32), (8, 9, 50), (30, 20, 50)] {
+    for (waits, runs, expected) in [(9, 1, 4), (9, 8, 32), (8, 9, 40), (30, 20, 40)] {
         for is_first_waiter in [true, false] {
             let (one, two) = two_managers();
             hold_for(&two, "k", SECOND * waits / 10).await;
@@ -154,7 +154,7 @@ async fn the_wait_for_an_outer_key_also_limits_the_delay_of_a_nested_call() {
 
 #[tokio::test(start_paused = true)]
 async fn all_keys_of_a_function_have_the_delay_within_its_max_hold() {
-    for (max_hold, expected) in [(A_DAY, 50), (3 * SECOND, 20)] {
+    for (max_hold, expected) in [(A_DAY, 40), (3 * SECOND, 20)] {
         let (one, two) = two_managers();
         cancel_after(SECOND, stacked(&one, max_hold)).await;
         assert_eq!(tenths_until_free(&two, ["first", "second"]).await, [expected; 2]);
@@ -191,7 +191,7 @@ async fn a_shutdown_and_the_end_of_a_drain_keep_the_key_without_waiting_for_the_
         };
         let (reason, ()) = tokio::join!(lost(A_DAY, stacked(&one, A_DAY)), stop);
         assert_eq!(reason, LostReason::Shutdown);
-        assert_eq!(tenths_until_free(&two, ["first", "second"]).await, [50, 50], "{grace_period:?}");
+        assert_eq!(tenths_until_free(&two, ["first", "second"]).await, [40, 40], "{grace_period:?}");
     }
 }
 
@@ -204,18 +204,18 @@ async fn the_loss_of_one_key_keeps_the_other_keys_of_the_cancelled_work() {
     let (one, two) = two_managers();
     let nested = async { one.lock("outer").run(hangs(&one)).await? };
     tokio::join!(lost(A_DAY, nested), lose(&two, "outer"));
-    assert_eq!(tenths_until_free(&two, ["outer", "k"]).await, [0, 50]);
+    assert_eq!(tenths_until_free(&two, ["outer", "k"]).await, [0, 40]);
 
     tokio::join!(lost(A_DAY, stacked(&one, A_DAY)), lose(&two, "second"));
-    assert_eq!(tenths_until_free(&two, ["first", "second"]).await, [50, 0]);
+    assert_eq!(tenths_until_free(&two, ["first", "second"]).await, [40, 0]);
 
     tokio::join!(lost(A_DAY, one.lock_all(["a", "b"]).run(pending())), lose(&two, "b"));
-    assert_eq!(tenths_until_free(&two, ["a", "b"]).await, [50, 0]);
+    assert_eq!(tenths_until_free(&two, ["a", "b"]).await, [40, 0]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_release_after_a_cancelled_run_keeps_the_key_for_the_rest_of_the_delay() {
-    for (held_on_for, expected) in [(2 * SECOND, 30), (6 * SECOND, 0)] {
+    for (held_on_for, expected) in [(2 * SECOND, 20), (6 * SECOND, 0)] {
         let (one, two) = two_managers();
         let guard = one.lock("k").acquire().await.unwrap();
         cancel_after(SECOND, guard.run(pending())).await;
@@ -235,7 +235,7 @@ async fn a_function_that_cancels_a_run_of_its_outer_guard_keeps_that_key() {
     }
     let (one, two) = two_managers();
     gives_up(&one).await.unwrap();
-    assert_eq!(tenths_until_free(&two, ["first"]).await, [50]);
+    assert_eq!(tenths_until_free(&two, ["first"]).await, [40]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -244,5 +244,23 @@ async fn an_unfair_waiter_does_not_take_over_the_lease_of_a_cancelled_function()
     let request = locks.lock("k").wait(A_DAY).fair(false);
     let next = request.clone().run(async { start.elapsed() });
     let ((), started_after) = tokio::join!(biased; cancel_after(SECOND, request.run(pending())), next);
-    assert_eq!(started_after.unwrap().as_secs(), 6);
+    assert_eq!(started_after.unwrap().as_secs(), 5);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_retried_try_join_all_needs_wait_to_get_past_its_own_delays() {
+    for (wait, succeeds) in [(Duration::ZERO, false), (5 * SECOND, true)] {
+        let (one, two) = two_managers();
+        hold_for(&two, "b", SECOND).await;
+        let call = async |(key, starts_after)| {
+            sleep(starts_after).await;
+            one.lock(key).wait(wait).run(sleep(SECOND)).await
+        };
+        let batch = || try_join_all([("a", Duration::ZERO), ("b", SECOND / 2)].map(call));
+        _ = batch().await;
+        // The other holder has finished by now.
+        sleep(2 * SECOND).await;
+        let retry = batch().await;
+        assert_eq!(retry.is_ok(), succeeds, "{retry:?}");
+    }
 }
