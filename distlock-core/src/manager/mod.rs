@@ -4,10 +4,12 @@
 //! - `holders` inspects, lists and breaks locks.
 //! - `builder` has the manager's constructors and its builder, and `redis` has those for Redis alone.
 //! - `default` keeps the default manager, and drains or shuts it down.
+//! - `detached_request` tracks whether a request behind `DetachLayer` has taken a lock.
 //! - `registry` tracks all managers in the process.
 
 mod builder;
 mod default;
+pub(crate) mod detached_request;
 mod handle;
 mod holders;
 mod redis;

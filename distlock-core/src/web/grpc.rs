@@ -48,6 +48,10 @@ impl Protocol {
         Self { grpc_content_type: request.get(CONTENT_TYPE).filter(is_grpc).cloned() }
     }
 
+    pub(super) fn is_grpc(&self) -> bool {
+        self.grpc_content_type.is_some()
+    }
+
     /// Converts an HTTP error response into a status with `message` if the request is a gRPC call. Its client would report
     /// most of the HTTP statuses as `UNKNOWN`.
     pub(super) fn convert(&self, response: Response, message: &str) -> Response {

@@ -3,12 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use actix_web::{
-    HttpResponse, HttpServer, Route,
-    dev::Service,
-    middleware::{Condition, from_fn},
-    web,
-};
+use actix_web::{HttpResponse, HttpServer, Route, dev::Service, web};
 use axum::{
     Router,
     extract::{Path, Request, State},
@@ -25,17 +20,6 @@ use tokio::{
     net::{TcpListener, TcpStream},
     sync::Notify,
 };
-
-mod actix_recipe {
-    include!("../recipes/short/actix_detach.rs");
-
-    pub(super) async fn middleware<B: MessageBody + 'static>(
-        request: ServiceRequest,
-        next: Next<B>,
-    ) -> actix_web::Result<ServiceResponse<B>> {
-        detach(request, next).await
-    }
-}
 
 /// The commits that the default lock delay covers, in milliseconds.
 const WITHIN_DELAY: [u64; 3] = [50, 500, 3000];
@@ -64,6 +48,16 @@ impl App {
     async fn method_with_once(&self, id: i64) -> Result<(), LockError> {
         self.warehouse.ship(id).await;
         Ok(())
+    }
+
+    #[distributed_lock(key = "customer:{id}", locks = self.locks)]
+    async fn caller(&self, id: i64) -> Result<(), LockError> {
+        self.method_with_once(id).await
+    }
+
+    #[distributed_lock(key = "customer:{id}", detach, max_hold = "5m", locks = self.locks)]
+    async fn detached_caller(self: Arc<Self>, id: i64) -> Result<(), LockError> {
+        self.method_with_once(id).await
     }
 
     async fn run(&self, id: i64) -> Result<(), LockError> {
@@ -168,7 +162,7 @@ enum Form {
     Actix(fn() -> Route),
 }
 
-/// Whether the whole service runs behind `DetachLayer`, or behind the manual's middleware for actix-web.
+/// Whether the whole service runs behind `DetachLayer`, which only axum supports.
 #[derive(Clone, Copy, PartialEq)]
 enum Setup {
     Plain,
@@ -192,7 +186,6 @@ fn start(form: Form, setup: Setup, app: Arc<App>, listener: TcpListener) {
                 actix_web::App::new()
                     .app_data(web::Data::from(Arc::clone(&app)))
                     .route("/orders/{id}", route())
-                    .wrap(Condition::new(setup == Setup::Detached, from_fn(actix_recipe::middleware)))
                     .wrap_fn(move |request, next| report_drop(Arc::clone(&app), next.call(request)))
             });
             let server = server.workers(1).disable_signals().listen(listener.into_std().unwrap());
@@ -268,7 +261,9 @@ async fn a_detached_function_ships_once_however_slow_its_commit_is() {
         ("axum", Form::Axum(|_| post(detached))),
         ("axum, once", Form::Axum(axum_route!(|app, id| detached_once(app, id)))),
         ("axum, middleware", Form::Axum(middleware)),
+        ("axum, caller", Form::Axum(axum_route!(|app, id| app.detached_caller(id)))),
         ("actix-web", Form::Actix(|| web::to(detached_actix_handler))),
+        ("actix-web, caller", Form::Actix(actix_route!(|app, id| app.detached_caller(id)))),
         ("actix-web, once", Form::Actix(actix_route!(|app, id| detached_once(app, id)))),
     ];
     assert_shipments(&forms, Setup::Plain, &ALL_COMMITS, 1).await;
@@ -280,10 +275,15 @@ async fn a_borrowed_method_in_a_detached_service_ships_once_however_slow_its_com
         ("axum", Form::Axum(axum_route!(|app, id| app.method(id)))),
         ("axum, once", Form::Axum(axum_route!(|app, id| app.method_with_once(id)))),
         ("axum, LockLayer", Form::Axum(behind_lock_layer)),
-        ("actix-web", Form::Actix(actix_route!(|app, id| app.method(id)))),
-        ("actix-web, once", Form::Actix(actix_route!(|app, id| app.method_with_once(id)))),
     ];
     assert_shipments(&forms, Setup::Detached, &ALL_COMMITS, 1).await;
+}
+
+/// This is why the compile error for `once` only recommends `detach = false` under a caller that has `detach`.
+#[tokio::test(flavor = "multi_thread")]
+async fn once_under_a_caller_without_detach_ships_twice() {
+    let forms = [("axum", Form::Axum(axum_route!(|app, id| app.caller(id))))];
+    assert_shipments(&forms, Setup::Plain, &[50], 2).await;
 }
 
 /// The control: these tests do notice a second shipment.

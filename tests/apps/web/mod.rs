@@ -1,5 +1,6 @@
 //! Locked handlers through real HTTP, with both web frameworks and the layers.
 
+mod abandoned_requests;
 mod actix;
 mod axum;
 mod detach_layer;

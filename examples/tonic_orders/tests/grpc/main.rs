@@ -7,6 +7,7 @@ use std::{
 };
 
 use distlock::LockManager;
+use futures_util::future::join_all;
 use test_support::{RedisServer, eventually, in_time};
 use tokio::{io::AsyncBufReadExt, process::ChildStdout, task::JoinSet};
 use tonic::{Code, Status, transport::Channel};
@@ -14,6 +15,7 @@ use tonic_types::StatusExt;
 
 mod disconnects;
 mod layer;
+mod uploads;
 
 #[path = "../../src/proto.rs"]
 mod proto;
@@ -153,6 +155,18 @@ async fn an_order_stays_locked_after_its_client_disconnects() {
             line = api.output.next_line() => panic!("a second call has started while {work}: {line:?}"),
         }
     }
+}
+
+#[tokio::test]
+async fn calls_that_have_timed_out_keep_their_locks_and_excess_calls_are_rejected() {
+    let server = RedisServer::start();
+    let api = Api::start(&server, 600_000);
+    let client = api.client().await;
+    for timed_out in in_time(3 * SOON, join_all((0..100).map(|id| fulfil(&client, id)))).await {
+        assert_eq!(timed_out.unwrap_err().code(), Code::Cancelled);
+    }
+    assert_eq!(fulfil(&client, 100).await.unwrap_err().code(), Code::ResourceExhausted);
+    assert!(server.has("lock:order:0").await);
 }
 
 #[tokio::test]
