@@ -183,9 +183,9 @@ async fn recovers_from_a_stall(takes_lock: bool, add_layers: fn(Router, LockMana
             sleep(Duration::from_millis(5 + id % 31)).await;
         };
         if takes_lock {
-            locks.lock(key!("order:{id}")).run(query).await?
+            locks.lock(key!("order:{id}")).run(query).await?;
         } else {
-            query.await
+            query.await;
         }
         Ok::<_, LockError>(())
     };
