@@ -32,7 +32,7 @@ async fn a_release_in_the_background_is_waited_for() {
 
 #[tokio::test(start_paused = true)]
 #[should_panic(
-    expected = "its function was cancelled, so it stays locked for the `lock_delay`, 5 s by default"
+    expected = "its function was cancelled, so it stays locked for the `lock_delay`, 4 s by default"
 )]
 async fn the_assertion_names_the_lock_delay_of_a_cancelled_function() {
     let locks = TestLocks::new();

@@ -12,4 +12,4 @@ mod once;
 mod readers;
 
 /// The default `lock_delay`.
-const LOCK_DELAY: std::time::Duration = std::time::Duration::from_secs(5);
+const LOCK_DELAY: std::time::Duration = std::time::Duration::from_secs(4);

@@ -404,11 +404,11 @@ fn set_lock(history: &mut History, data: &mut Data, owner: &[u8], expiry_ms: u64
 #[tokio::test(start_paused = true)]
 async fn a_lock_delay_that_is_too_short_or_too_long_is_found() {
     let cases = [
-        ("the default", Cancellation::new(None, 30_000, 0, 100), 5000),
+        ("the default", Cancellation::new(None, 30_000, 0, 100), 4000),
         ("an explicit delay", Cancellation::new(Some(300), 30_000, 0, 100), 300),
         ("the rest of the lease", Cancellation::new(None, 2000, 0, 100), 1900),
         ("a wait longer than the run", Cancellation::new(None, 30_000, 101, 100), 400),
-        ("a wait as long as the run", Cancellation::new(None, 30_000, 100, 100), 5000),
+        ("a wait as long as the run", Cancellation::new(None, 30_000, 100, 100), 4000),
     ];
     for (case, holder, delay) in cases {
         let granted = [holder.allows_grant_after(delay - 2).await, holder.allows_grant_after(delay).await];

@@ -174,7 +174,7 @@ impl Call {
     /// Returns the call's `lock_delay` or its documented default.
     pub(super) fn effective_lock_delay_ms(&self) -> u64 {
         let has_default = self.permits == 1 && !self.is_shared && !matches!(self.form, Form::Election { .. });
-        self.lock_delay_ms.unwrap_or(if has_default { 5000 } else { 0 })
+        self.lock_delay_ms.unwrap_or(if has_default { 4000 } else { 0 })
     }
 
     pub(super) fn is_in_first_process(&self) -> bool {

@@ -4,7 +4,7 @@ use super::{Asks, Call, Form, Plan};
 use crate::chance::Chance;
 
 /// The documented default of `lock_delay`, in ms.
-const DEFAULT_LOCK_DELAY: u64 = 5000;
+const DEFAULT_LOCK_DELAY: u64 = 4000;
 
 impl Call {
     /// Returns the call's `lock_delay` or its default, in ms.
@@ -19,7 +19,7 @@ impl Plan {
     /// The same schedule, in which calls have the default, a zero or a short `lock_delay`. Call this after
     /// [`with`](Self::with).
     ///
-    /// One schedule in three is unchanged, because a delay of 5 s moves most of the later calls past the faults.
+    /// One schedule in three is unchanged, because a delay of 4 s moves most of the later calls past the faults.
     #[must_use]
     pub fn with_lock_delays(mut self) -> Self {
         let chance = &mut Chance::new(self.seed, 7);
