@@ -1,5 +1,7 @@
 //! The holders of a server that restarts without its data learn of that before their keys are granted again.
 
+use std::time::Duration;
+
 use distlock::{LockManager, StoreErrorKind};
 use test_support::{RedisServer, eventually, in_time};
 use tokio::task::spawn_blocking;
@@ -38,7 +40,24 @@ async fn only_a_manager_that_knew_the_earlier_run_pauses() {
     let known = connect(server.url()).await;
     server.restart();
     works(&connect(server.url()).await, "k").await;
-    assert_fails(&known.lock("k").acquire().await.unwrap_err(), StoreErrorKind::Unavailable, "has restarted");
+    // So short a lease cannot wait for the end of the pause.
+    let error = known.lock("k").ttl(Duration::from_secs(1)).acquire().await.unwrap_err();
+    assert_fails(&error, StoreErrorKind::Unavailable, "has restarted");
+}
+
+#[tokio::test]
+async fn the_first_call_of_an_idle_process_waits_for_the_end_of_the_pause() {
+    let mut server = RedisServer::start();
+    let (holder, idle, job) =
+        (connect(server.url()).await, connect(server.url()).await, connect(server.url()).await);
+    let held = holder.lock("k").ttl(HOUR).acquire().await.unwrap();
+    server.restart();
+    let (next, done) = tokio::join!(
+        async { idle.lock("k").acquire().await.map(|_next| held.is_held()) },
+        job.lock("job").once(HOUR).acquire_once()
+    );
+    assert!(!next.unwrap(), "the key has two holders");
+    done.unwrap().complete().await.unwrap();
 }
 
 #[tokio::test]
