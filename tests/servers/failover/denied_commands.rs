@@ -25,10 +25,10 @@ async fn assert_refused(url: &str, advice: &str) {
     assert!(matches!(error, LockError::Config { .. }) && error.to_string().contains(advice), "{error}");
 }
 
-/// Returns a sentinel that watches the server, and the service's URL.
-async fn sentinel_of(server: &RedisServer) -> (RedisServer, String) {
+/// Returns a sentinel that watches the server at `port`, and the service's URL.
+pub(super) async fn sentinel_of(port: u16) -> (RedisServer, String) {
     let sentinel = RedisServer::start_sentinel();
-    let port = server.port().to_string();
+    let port = port.to_string();
     sentinel.command::<()>(&["SENTINEL", "MONITOR", Watched::SERVICE, "127.0.0.1", &port, "1"]).await;
     let url = format!("redis-sentinel://127.0.0.1:{}/{}", sentinel.port(), Watched::SERVICE);
     (sentinel, url)
@@ -71,7 +71,7 @@ async fn a_first_replica_that_may_not_be_waited_for_stops_grants_but_no_renewals
 #[tokio::test]
 async fn the_same_holds_with_sentinel() {
     let server = RedisServer::start();
-    let (_sentinel, url) = sentinel_of(&server).await;
+    let (_sentinel, url) = sentinel_of(server.port()).await;
     first_replica_stops_grants_but_no_renewals(&server, &url).await;
 }
 
@@ -87,7 +87,7 @@ async fn a_renewal_fails_if_wait_is_denied_after_a_replica_has_confirmed_a_lease
 #[tokio::test]
 async fn sentinel_needs_info_unless_the_replicas_are_counted_by_hand() {
     let (primary, _replica) = replicated().await;
-    let (_sentinel, url) = sentinel_of(&primary).await;
+    let (_sentinel, url) = sentinel_of(primary.port()).await;
     deny(&primary, "-info").await;
     assert_refused(&as_app(&url), "`+info`").await;
     works(&long_timeouts::builder().url(as_app(&url)).replicas(1).connect().await.unwrap(), "k").await;
@@ -98,7 +98,7 @@ async fn the_manuals_users_can_wait_for_replicas_and_a_missing_right_of_the_sent
     let (primary, _replica) = replicated().await;
     let rule = format!("{} +info +wait", acl_rule::without_info());
     primary.command::<()>(&rule.split(' ').collect::<Vec<_>>()).await;
-    let (sentinel, url) = sentinel_of(&primary).await;
+    let (sentinel, url) = sentinel_of(primary.port()).await;
     let allow = async |rule| sentinel.command::<()>(&["ACL", "SETUSER", "app", "on", ">secret", rule]).await;
     allow("+sentinel|get-master-addr-by-name").await;
     let url = format!("{}?sentinel_user=app&sentinel_pass=secret", url.replace("://", "://locks:secret@"));

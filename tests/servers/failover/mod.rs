@@ -8,7 +8,9 @@ use test_support::RedisServer;
 use crate::long_timeouts;
 
 mod denied_commands;
+mod maintenance;
 mod missing_replicas;
+mod other_servers;
 mod postgres;
 mod restarts;
 mod voters;

@@ -1,14 +1,16 @@
 //! A replica is only skipped while the sentinels or the cluster's primaries reach its primary.
 
+use std::{collections::HashMap, time::Duration};
+
 use distlock::{LockManager, StoreErrorKind};
 use test_support::{RedisCluster, RedisServer, Watched, eventually};
-use tokio::task::spawn_blocking;
+use tokio::{task::spawn_blocking, time::sleep};
 
 use super::{SOON, assert_fails, connect, connect_with_default_wait, works};
 use crate::long_timeouts;
 
 /// Returns servers whose sentinels keep naming the primary, whatever happens to it.
-async fn watched() -> Watched {
+pub(super) async fn watched() -> Watched {
     let watched = Watched::start_with_gates(&[]).await;
     for sentinel in &watched.sentinels {
         sentinel
@@ -116,10 +118,39 @@ async fn without_most_sentinels_a_new_process_works_if_no_replica_is_missing() {
     works(&connect(watched.url()).await, "k").await;
 }
 
-/// The old primary no longer lists the promoted replica, so only the sentinels know that one is missing.
-#[tokio::test]
-async fn a_new_process_gets_no_lock_from_a_primary_that_is_being_replaced() {
-    let watched = watched().await;
+/// Lets the first sentinel start a failover to the second server.
+pub(super) async fn promote_second_server(watched: &Watched) {
+    watched.servers[2].command::<()>(&["CONFIG", "SET", "replica-priority", "0"]).await;
+    eventually(SOON, async || {
+        let replicas: Vec<HashMap<String, String>> =
+            watched.sentinels[0].command(&["SENTINEL", "REPLICAS", Watched::SERVICE]).await;
+        let is_ready = |replica: &HashMap<String, String>| {
+            replica["flags"] == "slave" && replica["master-link-status"] == "ok"
+        };
+        let (unwanted, others): (Vec<_>, Vec<_>) =
+            replicas.iter().partition(|replica| replica["slave-priority"] == "0");
+        unwanted.iter().any(|replica| replica["flags"] == "slave") && others.into_iter().any(is_ready)
+    })
+    .await;
+    watched.sentinels[0].command::<()>(&["SENTINEL", "FAILOVER", Watched::SERVICE]).await;
+    eventually(SOON, || watched.servers[1].is_primary()).await;
+}
+
+/// Restarts a replica, which then waits for its copy until `repl-diskless-sync-delay` is lowered on its primary.
+pub(super) async fn begin_full_sync(watched: &mut Watched, replica: usize) {
+    for server in &watched.servers {
+        server.command::<()>(&["CONFIG", "SET", "repl-diskless-sync", "yes"]).await;
+        server.command::<()>(&["CONFIG", "SET", "repl-diskless-sync-delay", "600"]).await;
+    }
+    watched.servers[replica].restart();
+    eventually(SOON, async || {
+        watched.servers[0].command::<String>(&["INFO", "replication"]).await.contains("state=wait_bgsave")
+    })
+    .await;
+}
+
+/// Promotes the second server. The old primary no longer lists it, so only the first sentinel knows that it is missing.
+async fn promote_unnoticed(watched: &Watched) {
     // The other sentinels do not learn about the failover, so most of them still name the old primary.
     for sentinel in &watched.sentinels[1..] {
         sentinel.command::<()>(&["ACL", "SETUSER", "default", "-publish"]).await;
@@ -129,19 +160,75 @@ async fn a_new_process_gets_no_lock_from_a_primary_that_is_being_replaced() {
     }
     // The first sentinel can neither demote the old primary nor take its other replica away.
     watched.servers[0].command::<()>(&["ACL", "SETUSER", "default", "-slaveof", "-replicaof"]).await;
-    watched.servers[2].command::<()>(&["CONFIG", "SET", "replica-priority", "0"]).await;
     watched.servers[2].command::<()>(&["ACL", "SETUSER", "default", "-slaveof", "-replicaof"]).await;
-    eventually(SOON, async || {
-        let replicas: Vec<Vec<String>> =
-            watched.sentinels[0].command(&["SENTINEL", "REPLICAS", Watched::SERVICE]).await;
-        replicas.iter().any(|fields| fields.windows(2).any(|pair| pair == ["slave-priority", "0"]))
-    })
-    .await;
-    watched.sentinels[0].command::<()>(&["SENTINEL", "FAILOVER", Watched::SERVICE]).await;
-    eventually(SOON, || watched.servers[1].is_primary()).await;
+    promote_second_server(watched).await;
     watched.servers[1].command::<()>(&["ACL", "SETUSER", "default", "-slaveof", "-replicaof"]).await;
+}
 
+#[tokio::test]
+async fn a_new_process_gets_no_lock_from_a_primary_that_is_being_replaced() {
+    let watched = watched().await;
+    promote_unnoticed(&watched).await;
     let builder = long_timeouts::builder().url(watched.url()).response_timeout(SOON / 6);
     let error = builder.build().unwrap().lock("k").acquire().await.unwrap_err();
     assert_fails(&error, StoreErrorKind::NotReplicated, "the sentinels report a failover");
+}
+
+#[tokio::test]
+async fn neither_does_a_process_that_was_idle_while_the_promoted_replica_finished_its_sync() {
+    let mut watched = watched().await;
+    begin_full_sync(&mut watched, 1).await;
+    let locks = connect_with_default_wait(&watched.url()).await;
+    locks.lock("k").wait(SOON).run(async {}).await.unwrap();
+
+    watched.servers[0].command::<()>(&["CONFIG", "SET", "repl-diskless-sync-delay", "0"]).await;
+    watched.servers[0].wait_for_replicas(2).await;
+    // A process only counts as idle after this long.
+    sleep(Duration::from_secs(2)).await;
+    promote_unnoticed(&watched).await;
+    let error = locks.lock("k").acquire().await.unwrap_err();
+    assert_fails(&error, StoreErrorKind::NotReplicated, "the sentinels report a failover");
+}
+
+/// A sentinel dates the primary's latest reply to its own reset, start or switch.
+#[tokio::test]
+async fn a_sentinel_that_was_just_reset_has_not_heard_from_the_primary() {
+    let watched = watched().await;
+    let locks = connect_with_default_wait(&watched.url()).await;
+    works(&locks, "k").await;
+    // The sentinels stay connected, as they do if packets are lost, but get no pong.
+    watched.servers[0].command::<()>(&["ACL", "SETUSER", "default", "-ping"]).await;
+    watched.servers[1..].iter().for_each(RedisServer::pause);
+    let resets = async {
+        loop {
+            for sentinel in &watched.sentinels {
+                sentinel.command::<()>(&["SENTINEL", "RESET", Watched::SERVICE]).await;
+            }
+            sleep(Duration::from_millis(1500)).await;
+        }
+    };
+    let error = tokio::select! {
+        result = locks.lock("k").acquire() => result.unwrap_err(),
+        () = resets => unreachable!(),
+    };
+    assert_fails(&error, StoreErrorKind::NotReplicated, "only 0 of the 3 sentinels");
+}
+
+/// A node dates the pongs in its configuration file to its own start.
+#[tokio::test]
+async fn a_clusters_primary_that_restarts_while_it_is_cut_off_grants_nothing() {
+    let (mut cluster, key) = cluster().await;
+    let locks = connect_with_default_wait(&cluster.url()).await;
+    works(&locks, &key).await;
+    cluster.servers()[0].command::<()>(&["CLUSTER", "SAVECONFIG"]).await;
+    // The node can still connect to the others, but gets no pong.
+    cluster.servers()[1..].iter().for_each(RedisServer::pause);
+    cluster.servers_mut()[0].restart_with(&["--appendonly", "yes"]);
+    // The node rejects writes for 2 s. A process that connects in that time accepts pongs from before its first write.
+    sleep(Duration::from_secs(1)).await;
+    eventually(SOON, async || {
+        let error = locks.lock(&key).acquire().await.unwrap_err();
+        error.to_string().contains("did not acknowledge the write")
+    })
+    .await;
 }

@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeSet,
+    future::ready,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -104,6 +105,34 @@ async fn a_distant_replica_fails_no_call_under_steady_traffic() {
         let _guard = locks.lock(format!("{name}:last")).acquire().await.unwrap();
         assert!(servers.replica_has(&format!("{name}:last")).await, "{name}");
     }
+}
+
+/// Other commands queue behind `WAIT`, but a short timeout costs polls.
+#[tokio::test]
+async fn only_a_busy_process_shortens_its_wait_for_a_distant_replica() {
+    let (servers, timeouts) = (Distant::start().await, Arc::new(Mutex::new(BTreeSet::new())));
+    let seen = Arc::clone(&timeouts);
+    let proxy = RewritingProxy::to(servers.primary.port(), move |words| {
+        // The check of a new connection waits for no replica.
+        if words[0] == b"WAIT" && words[1] != b"0" {
+            seen.lock().unwrap().insert(String::from_utf8_lossy(&words[2]).parse::<u32>().unwrap());
+        }
+        words
+    })
+    .await;
+    let locks = connect(proxy.url()).await;
+    for _ in 0..3 {
+        tokio::join!(works(&locks, "a"), works(&locks, "b"));
+    }
+    assert_eq!(*timeouts.lock().unwrap(), [50].into());
+
+    let mut calls = JoinSet::new();
+    eventually(SOON, || {
+        calls.spawn(locks.lock(Uuid::new_v4().to_string()).run(async {}));
+        ready(timeouts.lock().unwrap().first() < Some(&50))
+    })
+    .await;
+    calls.join_all().await.into_iter().for_each(Result::unwrap);
 }
 
 #[tokio::test]

@@ -33,8 +33,8 @@ pub(super) struct Replication {
     /// `redis-cli --rdb` and `--replica` are listed too, and so is a replica that is still loading its copy. They all stay
     /// at offset 0, so waiting for them would never end.
     pub(super) replicas: Vec<Replica>,
-    /// Whether anything is attached that may become a replica soon.
-    pub(super) has_candidates: bool,
+    /// How many connections read the replication stream, including replicas that are still syncing.
+    pub(super) attached: usize,
     /// How often a replica has attached. `INFO replication` alone does not report this.
     pub(super) syncs: Option<u64>,
 }
@@ -52,7 +52,7 @@ impl Replication {
     pub(super) fn parse(info: &str) -> Option<Self> {
         let number = |name| field(info, name)?.parse::<u64>().ok();
         Some(Self {
-            has_candidates: number("connected_slaves")? > 0,
+            attached: field(info, "connected_slaves")?.parse().ok()?,
             is_primary: field(info, "role") != Some("slave"),
             written: number("master_repl_offset").unwrap_or(u64::MAX),
             replicas: info.lines().filter_map(Replica::parse).collect(),

@@ -20,6 +20,24 @@ pub(super) struct Verdict {
 /// A sentinel's reply to `SENTINEL MASTER`.
 pub(super) type SentinelView = HashMap<String, String>;
 
+/// Returns how many sentinels there are, if the URL lists `listed` of them.
+///
+/// A sentinel never forgets a peer that was replaced, so the lowest count is the most recent one. A count below three is
+/// ignored, because that sentinel may not have found its peers yet, and a single voter would then be enough.
+pub(super) fn count_sentinels(views: &[SentinelView], listed: usize) -> usize {
+    let others = views.iter().filter_map(|view| view.get("num-other-sentinels")?.parse::<usize>().ok());
+    others.map(|others| others + 1).filter(|known| *known >= 3).min().unwrap_or(0).max(listed)
+}
+
+/// Returns the time after which a cluster's pongs count, on the clock of a node that reports `now_ms` and `uptime`.
+///
+/// A node dates the pongs in its configuration file to its own start, so those must not count.
+pub(super) fn oldest_valid_pong(now_ms: u64, uptime: Option<Duration>, max_age: Duration) -> u64 {
+    // The uptime can be a second too high, and the node reads that file a moment after its start.
+    let since_start = uptime.map_or(max_age, |uptime| uptime.saturating_sub(Duration::from_secs(2)));
+    now_ms.saturating_sub(millis(max_age.min(since_start)))
+}
+
 impl Verdict {
     /// The verdict on a server that has no voters.
     pub(super) const UNOPPOSED: Self = Self { replicas: None, doubt: None };
@@ -43,8 +61,12 @@ impl Verdict {
         };
         let naming = || views.iter().filter(names_primary);
         let has_heard = |view: &&SentinelView| {
+            // A sentinel that starts, switches or is reset dates both a ping and a reply to that moment. A real reply sets
+            // `last-ping-sent` to zero, and the next ping follows much later.
+            let is_real = |ms| number(view, "last-ping-sent").is_none_or(|sent| sent == 0 || sent + 10 < ms);
             text(view, "flags") == "master"
-                && number(view, "last-ok-ping-reply").is_some_and(|ms| ms < millis(HEARD_WITHIN))
+                && number(view, "last-ok-ping-reply")
+                    .is_some_and(|ms| ms < millis(HEARD_WITHIN) && is_real(ms))
         };
         let is_failing_over = |view: &SentinelView| {
             text(view, "flags").split(',').any(|flag| ["o_down", "failover_in_progress"].contains(&flag))
@@ -68,8 +90,11 @@ impl Verdict {
         let nodes: Vec<_> = nodes.lines().filter_map(Node::parse).collect();
         let myself = nodes.iter().find(|node| node.has_flag("myself"))?;
         let voters: Vec<_> = nodes.iter().filter(|node| node.has_flag("master") && node.has_slots).collect();
-        let has_heard =
-            |node: &Node<'_>| node.id == myself.id || node.is_connected && node.pong_ms > since_ms;
+        // Dragonfly's nodes never ping each other, and do not vote. A Redis node without pongs has pending pings.
+        let has_pings = nodes.iter().any(|node| node.has_pending_ping || node.pong_ms > 0);
+        let has_heard = |node: &Node<'_>| {
+            node.id == myself.id || node.is_connected && (node.pong_ms > since_ms || !has_pings)
+        };
         let heard = voters.iter().filter(|node| has_heard(node)).count();
         // After a partition, pongs can arrive before the news of a failover. The state stays down for long enough.
         let doubt = if !myself.has_flag("master") || !info.contains("cluster_state:ok") {
@@ -93,6 +118,7 @@ struct Node<'a> {
     id: &'a str,
     flags: &'a str,
     primary_id: &'a str,
+    has_pending_ping: bool,
     pong_ms: u64,
     is_connected: bool,
     has_slots: bool,
@@ -101,11 +127,12 @@ struct Node<'a> {
 impl<'a> Node<'a> {
     fn parse(line: &'a str) -> Option<Self> {
         let words: Vec<_> = line.split_whitespace().collect();
-        let [id, _address, flags, primary_id, _ping, pong, _epoch, link, ref slots @ ..] = words[..] else {
+        let [id, _address, flags, primary_id, ping, pong, _epoch, link, ref slots @ ..] = words[..] else {
             return None;
         };
         let (is_connected, has_slots) = (link == "connected", !slots.is_empty());
-        Some(Self { id, flags, primary_id, pong_ms: pong.parse().ok()?, is_connected, has_slots })
+        let (has_pending_ping, pong_ms) = (ping != "0", pong.parse().ok()?);
+        Some(Self { id, flags, primary_id, has_pending_ping, pong_ms, is_connected, has_slots })
     }
 
     fn has_flag(&self, flag: &str) -> bool {
@@ -165,5 +192,29 @@ mod tests {
         assert_eq!(verdict("cluster_state:ok", 4000).doubt, None);
         assert!(verdict("cluster_state:ok", 6000).doubt.is_some());
         assert!(verdict("cluster_state:fail", 4000).doubt.is_some());
+    }
+
+    #[test]
+    fn only_a_cluster_without_pings_needs_no_pongs() {
+        let has_doubt = |ping| {
+            let nodes = format!(
+                "a :1@2 myself,master - 0 0 1 connected 0-9\n\
+                 b :3@4 master - {ping} 0 2 connected 10-19\n\
+                 c :5@6 master - 0 0 3 connected 20-29\n"
+            );
+            Verdict::of_cluster(&nodes, "cluster_state:ok", 4000).unwrap().doubt.is_some()
+        };
+        assert_eq!([0, 5000].map(has_doubt), [false, true]);
+    }
+
+    #[test]
+    fn the_lowest_count_of_at_least_three_sentinels_is_believed_unless_the_url_lists_more() {
+        let view = |others: &u8| [("num-other-sentinels".to_owned(), others.to_string())].into();
+        let count =
+            |others: &[u8], listed| count_sentinels(&others.iter().map(view).collect::<Vec<_>>(), listed);
+        assert_eq!(
+            [count(&[6, 3, 2], 1), count(&[4, 1], 1), count(&[1, 0], 1), count(&[2], 5)],
+            [3, 5, 1, 5]
+        );
     }
 }

@@ -15,8 +15,13 @@ use tokio::{
 use super::roster::{Roster, UPDATE_INTERVAL};
 use crate::{
     store::redis::{
-        connect::{Route, endpoint::HostPort, verdict::Verdict},
+        connect::{
+            Route,
+            endpoint::HostPort,
+            verdict::{Verdict, oldest_valid_pong},
+        },
         errors::{Denial, classify, closed, nonsense},
+        info::uptime,
         replication::{HasReplicas, Replication, denial_message},
         script::millis,
         settings::Role,
@@ -27,11 +32,21 @@ use crate::{
 };
 
 /// The longest timeout of `WAIT`. An idle server only checks it every 100 ms.
-const MAX_BLOCK: Duration = Duration::from_millis(50);
+pub(super) const MAX_BLOCK: Duration = Duration::from_millis(50);
+/// The shortest timeout of `WAIT`. Replicas in the same region respond sooner.
+const MIN_BLOCK: Duration = Duration::from_millis(4);
+/// A connection with this many pending writes is busy. A few calls a second rarely reach that.
+const BUSY_WRITES: usize = 4;
 /// The pause after a round that has left writes pending, although `WAIT` did not block.
 const ROUND_PAUSE: Duration = Duration::from_millis(20);
 /// How often a connection that is in use looks for the server's first replica.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The arguments of `INFO`.
+type Sections = &'static [&'static str];
+/// Dragonfly and Kvrocks send an empty reply to `INFO default`.
+const DEFAULT_SECTIONS: Sections = &[];
+const REPLICATION: Sections = &["replication"];
 
 pub(super) type Reply = oneshot::Sender<Result<(), StoreError>>;
 
@@ -47,6 +62,8 @@ pub(super) struct Pending {
     reply: Reply,
     /// A replica at this offset has the write.
     offset: u64,
+    /// When the write's first round began.
+    since: Instant,
 }
 
 pub(super) struct Task {
@@ -59,6 +76,8 @@ pub(super) struct Task {
     pub(super) run_id: String,
     pub(super) is_replaced: Box<dyn Fn() -> bool + Send + Sync>,
     pub(super) pending: Vec<Pending>,
+    /// The shortest round so far, without the time that its `WAIT` is known to have blocked.
+    pub(super) round_trip: Duration,
 }
 
 impl Task {
@@ -73,8 +92,9 @@ impl Task {
             if !is_repeat && first.is_none() {
                 return;
             }
+            let since = Instant::now();
             let replies = first.into_iter().chain(from_fn(|| requests.try_recv().ok()));
-            self.pending.extend(replies.map(|reply| Pending { reply, offset: u64::MAX }));
+            self.pending.extend(replies.map(|reply| Pending { reply, offset: u64::MAX, since }));
             let result = match self.route.settings.replicas {
                 Some(count) => self.round_for_count(count as usize, is_repeat).await,
                 None => self.round_for_roster(is_repeat).await,
@@ -98,7 +118,7 @@ impl Task {
 
     /// Runs a round for the `replicas` setting, where any `count` replicas will do.
     async fn round_for_count(&mut self, count: usize, is_repeat: bool) -> Result<(), StoreError> {
-        let (have, report) = self.send(count, is_repeat.then_some("replication")).await?;
+        let (have, report) = self.send(count, MAX_BLOCK, is_repeat.then_some(REPLICATION)).await?;
         // `WAIT` alone is enough for nearby replicas, so this setting works without `INFO`.
         let report = report.and_then(Result::ok);
         if have >= count {
@@ -121,13 +141,13 @@ impl Task {
             let roster = self.roster.lock();
             // Only the default sections show whether a replica has come and gone.
             let section = if roster.is_update_due(sent) {
-                Some("default")
+                Some(DEFAULT_SECTIONS)
             } else {
-                (is_repeat || !roster.can_trust_number() || !self.has_replicas.get()).then_some("replication")
+                (is_repeat || !roster.can_trust_number() || !self.has_replicas.get()).then_some(REPLICATION)
             };
             (roster.required(), section)
         };
-        let (have, report) = self.send(required, section).await?;
+        let (have, report) = self.send(required, self.block_at(sent), section).await?;
         let Some(report) = report.transpose()? else {
             // If there are more replicas than expected, the next round finds out which ones have the writes.
             if have == required && self.roster.lock().required() == required {
@@ -148,16 +168,32 @@ impl Task {
         Ok(())
     }
 
+    /// Returns the timeout of the next `WAIT`.
+    ///
+    /// A busy connection's commands queue behind `WAIT`, so it polls for a distant replica instead. On a quiet one, polls would
+    /// only add load and delay.
+    fn block_at(&self, now: Instant) -> Duration {
+        let [oldest, .., newest] = &self.pending[..] else { return MAX_BLOCK };
+        // Writes that arrive together, and wait together, hold up nobody.
+        if self.pending.len() < BUSY_WRITES || oldest.since == newest.since {
+            return MAX_BLOCK;
+        }
+        // A dead replica must cause few rounds. With a distant primary, another round costs more than blocking does.
+        let waited = now.saturating_duration_since(oldest.since);
+        (waited / 16).max(self.round_trip * 4).clamp(MIN_BLOCK, MAX_BLOCK)
+    }
+
     /// Sends `WAIT` unless `count` is zero, and `INFO` if there is a `section`. Returns their replies.
     async fn send(
         &mut self,
         count: usize,
-        section: Option<&str>,
+        block: Duration,
+        section: Option<Sections>,
     ) -> Result<(usize, Option<Result<Replication, StoreError>>), StoreError> {
-        let mut commands = Pipeline::new();
+        let (mut commands, sent) = (Pipeline::new(), Instant::now());
+        let block = block.min(self.route.settings.common.response_timeout / 20);
         if count > 0 {
             // A timeout of zero would block forever.
-            let block = MAX_BLOCK.min(self.route.settings.common.response_timeout / 20);
             commands.cmd("WAIT").arg(count).arg(millis(block).max(1));
         }
         if let Some(section) = section {
@@ -165,6 +201,10 @@ impl Task {
         }
         let mut next = self.send_all(&commands).await?;
         let have = if count > 0 { read("WAIT", next())? } else { 0 };
+        if !commands.is_empty() {
+            let blocked = if have < count { block } else { Duration::ZERO };
+            self.round_trip = self.round_trip.min(sent.elapsed().saturating_sub(blocked));
+        }
         // Without replicas, there was no `WAIT` to fail on a demoted server.
         let parse = |info: String| match Replication::parse(&info) {
             Some(report) if report.is_primary => Ok(report),
@@ -189,7 +229,7 @@ impl Task {
         if !report.replicas.is_empty() {
             self.has_replicas.set();
         }
-        let interval = if report.has_candidates { UPDATE_INTERVAL } else { SEARCH_INTERVAL };
+        let interval = if report.attached > 0 { UPDATE_INTERVAL } else { SEARCH_INTERVAL };
         self.progress.lock().next_search_at = Some(sent + interval);
         let returned = self.roster.lock().update(report, sent);
         for replica in returned {
@@ -247,12 +287,13 @@ impl Task {
 
     async fn cluster_verdict(&mut self, max_pong_age: Duration) -> Result<Verdict, StoreError> {
         let mut commands = Pipeline::new();
-        commands.cmd("CLUSTER").arg("NODES").cmd("CLUSTER").arg("INFO").cmd("TIME");
+        commands.cmd("CLUSTER").arg("NODES").cmd("CLUSTER").arg("INFO").cmd("TIME").cmd("INFO").arg("server");
         let mut next = self.send_all(&commands).await?;
         let nodes: String = read("CLUSTER NODES", next())?;
         let info: String = read("CLUSTER INFO", next())?;
         let (seconds, micros): (u64, u64) = read("TIME", next())?;
-        let since_ms = (seconds * 1000 + micros / 1000).saturating_sub(millis(max_pong_age));
+        let uptime = uptime(&read::<String>("INFO", next())?);
+        let since_ms = oldest_valid_pong(seconds * 1000 + micros / 1000, uptime, max_pong_age);
         Verdict::of_cluster(&nodes, &info, since_ms)
             .ok_or_else(|| nonsense("CLUSTER NODES does not list this node"))
     }
