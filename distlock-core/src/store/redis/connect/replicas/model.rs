@@ -201,6 +201,11 @@ impl Model {
         };
         let noticed_ms = self.replicas[promoted].changed_ms + NOTICED_MS + lag_ms;
         self.pass(noticed_ms.saturating_sub(self.now_ms));
+        // A replica that is already a second behind may be skipped by voters who heard from the primary before the partition.
+        let second = usize::try_from(1000 / TICK_MS).unwrap();
+        while self.replicas[promoted].acked < self.stream[self.stream.len().saturating_sub(second + 1)] {
+            self.tick(false);
+        }
         self.survives = Some(self.replicas[promoted].received);
         if !self.is_cluster && self.rng.bool() {
             self.log(&format!("replica {promoted} is promoted"));
