@@ -200,6 +200,9 @@ impl Model {
             }
         };
         let noticed_ms = self.replicas[promoted].changed_ms + NOTICED_MS + lag_ms;
+        // Until the next update, a replica that has just attached can stand in for the promoted one in the reply to `WAIT`.
+        let flowing = self.replicas.iter().filter(|replica| matches!(replica.link, Link::Flowing { .. }));
+        let noticed_ms = flowing.map(|replica| replica.changed_ms + 1000).fold(noticed_ms, u64::max);
         self.pass(noticed_ms.saturating_sub(self.now_ms));
         // A replica that is already a second behind may be skipped by voters who heard from the primary before the partition.
         let second = usize::try_from(1000 / TICK_MS).unwrap();
