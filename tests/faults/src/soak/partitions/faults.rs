@@ -29,7 +29,7 @@ pub(super) enum Fault {
     ServerVanishes,
     /// A client's host disappears for good, and a new one takes its place.
     ClientVanishes,
-    /// Like `PrimaryCutOff`, but Sentinel promotes a replica that was given up, and so lacks the client's long lease. Only
+    /// Like `PrimaryCutOff`, but Sentinel promotes a replica that was skipped, and so lacks the client's long lease. Only
     /// `failover_delay` prevents a second holder then.
     StaleReplicaPromoted,
 }
