@@ -14,18 +14,18 @@ pub(crate) fn reject(output: &Type) -> Result<()> {
     // tonic's `Response<T>` has no status, and axum's `Response` needs no type argument.
     let is_axum_response = matches!(value, Type::Path(ty)
         if ty.path.segments.last().is_some_and(|last| last.ident == "Response" && last.arguments.is_empty()));
-    let names = ["StatusCode", "HttpResponse", "IntoResponse", "Responder"];
+    let names = ["StatusCode", "HttpResponse", "IntoResponse", "Responder", "Redirect"];
     if !is_axum_response && !names.iter().any(|name| mentions(value, name)) {
         return Ok(());
     }
-    let message = "`once` needs distlock's `axum` or `actix-web` feature to read an HTTP status, or it would record \
-         a failure as completed; run `cargo add distlock --features axum`, or `--features actix-web`; for any \
-         other type, add `done_if`, a function or closure that returns `true` for a success";
+    let message = "`once` cannot tell whether this response is a success; add `done_if`, a function or closure that \
+         returns `true` for a success; or, only for a response of axum or actix-web, and not of a client such as \
+         reqwest, run `cargo add distlock --features axum` or `--features actix-web`, so that `once` reads its status";
     Err(Error::new_spanned(value, message))
 }
 
 /// Returns the `T` of `Result<T, E>`, or of an alias such as `ApiResult<T>`.
-fn ok_type(ty: &Type) -> Option<&Type> {
+pub(crate) fn ok_type(ty: &Type) -> Option<&Type> {
     let Type::Path(ty) = ty else { return None };
     let last = ty.path.segments.last().filter(|last| last.ident.to_string().ends_with("Result"))?;
     let PathArguments::AngleBracketed(arguments) = &last.arguments else { return None };
@@ -52,9 +52,18 @@ mod tests {
             "Result<impl IntoResponse, Error>",
             "actix_web::Result<HttpResponse>",
             "impl Responder",
+            "Result<Redirect, Error>",
         ] {
             assert!(is_rejected(output), "{output}");
         }
+    }
+
+    #[test]
+    fn the_message_names_done_if_before_a_feature_that_may_not_read_the_type() {
+        let output = syn::parse_str("Result<reqwest::Response>").expect("a type");
+        let message = reject(&output).expect_err("a response").to_string();
+        let (before_feature, _) = message.split_once("axum").expect("the feature");
+        assert!(before_feature.contains("`done_if`"), "{message}");
     }
 
     #[test]

@@ -57,3 +57,18 @@ async fn generic_inside_ok<F: Future<Output: Send>>(work: F) -> Result<F::Output
 async fn without_a_fingerprint(id: u8, cents: u64) -> Result<u64, LockError> {
     Ok(cents)
 }
+
+#[distributed_lock(key = "k", once = "1d", detach)]
+async fn result_inside_ok() -> Result<Result<(), StatusCode>, LockError> {
+    Ok(Err(StatusCode::SERVICE_UNAVAILABLE))
+}
+
+#[distributed_lock(key = "k", once = "1d", detach, respond)]
+async fn redirect() -> axum::response::Redirect {
+    axum::response::Redirect::temporary("/receipt")
+}
+
+#[distributed_lock(key = "k", once = "1d", detach)]
+async fn redirect_with_headers() -> Result<impl IntoResponse, LockError> {
+    Ok(([("set-cookie", "session=")], axum::response::Redirect::to("/login")))
+}
