@@ -31,7 +31,9 @@ use axum::{
     response::{IntoResponse, Response},
     routing::post,
 };
-use distlock::{IdempotencyLayer, LockError, LockManager, distributed_lock};
+use distlock::{
+    IdempotencyKeyError, IdempotencyLayer, LockError, LockManager, distributed_lock, parse_idempotency_key,
+};
 use serde::{Deserialize, Serialize};
 use sqlx::PgPool;
 
@@ -97,8 +99,8 @@ async fn create_payment(
     Json(Payment { cents }): Json<Payment>,
 ) -> Result<(StatusCode, Json<Receipt>), ApiError> {
     let customer = customer_of(&headers).ok_or(ApiError::Unauthorized)?;
-    let key = idempotency_key(&headers).ok_or(ApiError::InvalidKey)?;
-    let receipt = pay(pool, customer, key.to_owned(), cents).await?;
+    let key = parse_idempotency_key(headers.get_all("idempotency-key"))?;
+    let receipt = pay(pool, customer, key, cents).await?;
     Ok((StatusCode::CREATED, Json(receipt)))
 }
 
@@ -111,19 +113,12 @@ fn customer_of(headers: &HeaderMap) -> Option<i64> {
     }
 }
 
-/// Returns the client's key without quotes, because some clients quote the header and others do not.
-fn idempotency_key(headers: &HeaderMap) -> Option<&str> {
-    let header = headers.get("idempotency-key")?.to_str().ok()?;
-    let key = header.strip_prefix('"').and_then(|key| key.strip_suffix('"')).unwrap_or(header);
-    (1..=255).contains(&key.len()).then_some(key)
-}
-
 #[derive(Debug, thiserror::Error)]
 enum ApiError {
     #[error("invalid token")]
     Unauthorized,
-    #[error("the Idempotency-Key header must be 1 to 255 characters")]
-    InvalidKey,
+    #[error(transparent)]
+    InvalidKey(#[from] IdempotencyKeyError),
     #[error(transparent)]
     Lock(#[from] LockError),
     #[error(transparent)]
@@ -134,7 +129,7 @@ impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         match self {
             Self::Unauthorized => (StatusCode::UNAUTHORIZED, self.to_string()).into_response(),
-            Self::InvalidKey => (StatusCode::BAD_REQUEST, self.to_string()).into_response(),
+            Self::InvalidKey(_) => (StatusCode::BAD_REQUEST, self.to_string()).into_response(),
             Self::Lock(error) => error.into_response(),
             // The payment may have committed anyway. A retry is safe in both cases.
             Self::Database(_) => {

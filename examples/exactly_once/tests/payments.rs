@@ -257,3 +257,17 @@ fn without_a_database_url_the_example_explains_how_to_get_a_server() {
     assert_eq!(output.status.code(), Some(1));
     assert!(message.starts_with("DATABASE_URL is not set") && message.contains("docker run"), "{message}");
 }
+
+#[tokio::test]
+async fn a_repeated_or_missing_key_is_not_a_new_payment() {
+    let service = Service::start().await;
+    receipt(service.survivor.send("token-7", "k", 995)).await;
+    for key in ["k, k", "k, k, k", "undefined"] {
+        assert_eq!(
+            status(service.survivor.send("token-7", key, 995)).await,
+            StatusCode::BAD_REQUEST,
+            "{key}"
+        );
+    }
+    assert_eq!(service.payments().await.len(), 1);
+}

@@ -119,8 +119,9 @@ async fn charges_once_for_a_key_on_all_replicas_and_after_a_restart(name: &str) 
         assert!(next.0 == 201 && next.1 != replay.1, "{next:?}");
     }
     assert_eq!(pay_as("wrong", &one, "a", 995).await.0, 401);
-    assert_eq!(pay(&one, "", 995).await.0, 400);
-    assert_eq!(pay(&one, &"x".repeat(5000), 995).await.0, 400);
+    for key in ["", &"x".repeat(5000), "a, a", "a, a, a", r#""a", "a""#, "undefined"] {
+        assert_eq!(pay(&one, key, 995).await.0, 400, "{key}");
+    }
 }
 
 #[tokio::test]

@@ -15,6 +15,7 @@ use crate::{
     types::error::LockError,
     web::{
         grpc::Protocol,
+        key_header::IdempotencyKeyError,
         middleware::{HANDLER_CANCELLED, problem_response},
     },
 };
@@ -23,9 +24,7 @@ use crate::{
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Rejection {
     Unauthenticated,
-    MissingKey,
-    InvalidKey,
-    PlaceholderKey,
+    Key(IdempotencyKeyError),
     BodyTooLarge,
     BodyTimedOut,
     BodyFailed,
@@ -40,17 +39,8 @@ impl Rejection {
     fn describe(self) -> (u16, &'static str, &'static str) {
         match self {
             Self::Unauthenticated => (401, "unauthenticated", "this request requires authentication"),
-            Self::MissingKey => (400, "missing-key", "this request requires the {header} header"),
-            Self::InvalidKey => (
-                400,
-                "invalid-key",
-                "send one {header} header with 1 to 255 printable ASCII characters and no comma, such as a UUID",
-            ),
-            Self::PlaceholderKey => (
-                400,
-                "invalid-key",
-                "the {header} header stands for a missing value; send a unique key, such as a random UUID",
-            ),
+            Self::Key(error @ IdempotencyKeyError::Missing) => (400, "missing-key", error.message()),
+            Self::Key(error) => (400, "invalid-key", error.message()),
             Self::BodyTooLarge => (413, "body-too-large", "the request body is too large"),
             Self::BodyTimedOut => (408, "body-timed-out", "the request body did not arrive in time"),
             Self::BodyFailed => (400, "body-failed", "failed to read the request body"),

@@ -145,6 +145,18 @@ async fn concurrent_payments_and_their_retries_are_each_charged_and_credited_onc
 }
 
 #[tokio::test]
+async fn a_repeated_quoted_or_missing_key_is_not_a_new_payment() {
+    let service = Service::start().await;
+    let receipt = service.receipt("k", 100).await;
+    for key in ["k, k", "k, k, k", "undefined"] {
+        assert_eq!(service.pay(key, 100).await.0, StatusCode::BAD_REQUEST, "{key}");
+    }
+    assert_eq!(service.receipt(r#""k""#, 100).await, receipt);
+    assert_eq!(service.charge_requests().len(), 1);
+    service.assert_totals(1, 100).await;
+}
+
+#[tokio::test]
 async fn the_relay_repeats_a_rejected_event() {
     let service = Service::start().await;
     let receipt = service.receipt("a", 100).await;
