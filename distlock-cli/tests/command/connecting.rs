@@ -34,13 +34,13 @@ async fn a_password_in_the_environment_is_taken_as_it_is() {
 }
 
 #[tokio::test]
-async fn a_namespace_that_was_pasted_with_its_line_break_is_named() {
+async fn a_line_break_in_a_namespace_needs_percent_encoding() {
     let server = RedisServer::start();
-    let url = format!("{}?namespace=shop%0A", server.url());
-    for arguments in [&["ls"][..], &["run", "k", "--", "true"], &["wait", "k"], &["doctor"]] {
-        let outcome = outcome(&mut distlock_at(&url, arguments)).await;
-        let warnings = outcome.stderr.matches(r#"the namespace "shop\n" "#).count();
-        assert_eq!((outcome.status, warnings), (0, 1), "{arguments:?}: {}", outcome.stderr);
+    server.command::<()>(&["SET", "shop\n:k", "x"]).await;
+    for (namespace, status) in [("shop\n", 64), ("shop%0A", 0)] {
+        let url = format!("{}?namespace={namespace}", server.url());
+        let outcome = outcome(&mut distlock_at(&url, &["who", "k"])).await;
+        assert_eq!((outcome.status, outcome.stderr.is_empty()), (status, status == 0), "{}", outcome.stderr);
     }
 }
 

@@ -90,14 +90,16 @@ impl Overrides {
     /// Returns the settings of a store that is opened by itself, and warns about those that need a manager.
     ///
     /// # Errors
-    /// The same as [`apply_to`](Self::apply_to).
-    pub(crate) fn without_manager(&mut self) -> Result<Settings, String> {
+    /// Returns a message if there is a namespace, and otherwise the error of [`apply_to`](Self::apply_to).
+    pub(crate) fn without_manager(&self) -> Result<Settings, String> {
+        // Other programs would apply the same URL's namespace, and hold the same lock under another name.
+        if self.namespace.is_some() {
+            return Err("`open` cannot apply the URL's `namespace`, which belongs to the manager; remove it, and call \
+                        `.namespace(..)` on the manager's builder with the namespace that has your locks and records"
+                .to_owned());
+        }
         // The store still names its connections after `owner`.
-        for (name, is_set) in [
-            ("namespace", self.namespace.take().is_some()),
-            ("ttl", self.ttl.is_some()),
-            ("owner", self.owner.is_some()),
-        ] {
+        for (name, is_set) in [("ttl", self.ttl.is_some()), ("owner", self.owner.is_some())] {
             if is_set {
                 events::store_parameter_ignored(name, "set it on the manager's builder");
             }

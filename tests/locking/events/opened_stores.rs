@@ -19,11 +19,11 @@ fn ignored<S>(open: impl FnOnce() -> Result<S, distlock::LockError>) -> Vec<Stri
 
 /// Settings that every store applies, that only a single Redis server applies, and that no opened store applies.
 const QUERY: &str = "response_timeout=2s&connect_timeout=2&replicas=1&failover_delay=1m&restart_delay=1m&\
-                     namespace=shop&ttl=5s&owner=web";
+                     ttl=5s&owner=web";
 
 #[test]
 fn each_store_warns_about_the_settings_that_it_cannot_apply() {
-    let all = ["replicas", "failover_delay", "restart_delay", "namespace", "ttl", "owner"];
+    let all = ["replicas", "failover_delay", "restart_delay", "ttl", "owner"];
     let url = format!("redis://db.invalid/?{QUERY}");
     assert_eq!(ignored(|| RedisStore::open(&url)), all[2..]);
     assert_eq!(ignored(|| ClusterStore::open([&*url])), all[1..]);

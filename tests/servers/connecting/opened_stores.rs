@@ -51,8 +51,7 @@ async fn the_credentials_can_be_parameters() {
 #[tokio::test]
 async fn parameters_do_not_move_the_locks() {
     let server = RedisServer::start();
-    let url =
-        format!("{}?db=2&namespace=shop&colour=red&response_timeout=20s&connect_timeout=20s", server.url());
+    let url = format!("{}?db=2&colour=red&response_timeout=20s&connect_timeout=20s", server.url());
     let _guard = opened(&url).build().unwrap().lock("order").acquire().await.unwrap();
     assert!(server.has("lock:order").await);
 }
@@ -63,7 +62,7 @@ fn a_parameter_that_does_not_apply_cannot_swallow_the_database() {
         let error = RedisStore::open(&format!("redis://h?{query}")).err().expect(query).to_string();
         assert!(error.contains("database number before the `?`"), "{query}: {error}");
     }
-    for query in ["client_name=web/2", "ssl_ca_certs=2026/ca.pem", "namespace=1/2"] {
+    for query in ["client_name=web/2", "ssl_ca_certs=2026/ca.pem", "owner=1/2"] {
         assert!(RedisStore::open(&format!("redis://h?{query}")).is_ok(), "{query}");
     }
 }

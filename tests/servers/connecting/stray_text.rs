@@ -2,7 +2,7 @@
 
 use distlock::{
     LockError, LockManager,
-    store::{FileStore, PostgresStore},
+    store::{ClusterStore, FileStore, PostgresStore, RedisStore},
 };
 use test_support::{PostgresServer, RedisServer, TempDir};
 
@@ -101,6 +101,52 @@ fn a_store_that_is_opened_directly_rejects_a_comment() {
 }
 
 #[test]
+fn a_store_that_is_opened_directly_rejects_a_namespace() {
+    for opened in [
+        RedisStore::open("redis://redis.test?namespace=shop").map(drop),
+        ClusterStore::open(["redis://redis.test?namespace=shop"]).map(drop),
+        PostgresStore::open("postgres://db.test/shop?namespace=shop").map(drop),
+        FileStore::open("file:///srv/locks?namespace=shop").map(drop),
+    ] {
+        let Err(LockError::Config { reason, .. }) = &opened else { panic!("{opened:?}") };
+        assert!(reason.contains("`.namespace(..)`"), "{reason}");
+    }
+}
+
+#[test]
+fn the_builder_rejects_whitespace_and_quotes_around_a_namespace() {
+    let build = |namespace| LockManager::builder().url("memory://").namespace(namespace).build();
+    for (namespace, cause) in [
+        ("shop\n", "ends with a line break"),
+        ("shop\r", "Windows line endings"),
+        (" shop", "starts with whitespace"),
+        ("\u{feff}shop", "invisible character"),
+        ("\"shop\"", "a quote"),
+    ] {
+        let built = build(namespace);
+        let Err(LockError::Config { reason, .. }) = &built else { panic!("{built:?}") };
+        assert!(reason.contains(cause) && reason.contains("`.verbatim_namespace(..)`"), "{reason}");
+    }
+    for namespace in ["", "my shop", "o'brien", "c#"] {
+        build(namespace).unwrap();
+    }
+}
+
+#[tokio::test]
+async fn records_under_a_namespace_with_a_line_break_stay_reachable() {
+    let server = RedisServer::start();
+    let url = server.url_with_long_timeouts();
+    server.command::<()>(&["SET", "shop\n:{k}\u{1f}d", "019b5a3c-5f3f-8d2c-9d0e-0123456789ab web-1"]).await;
+    for builder in [
+        LockManager::builder().url(format!("{url}&namespace=shop%0A")),
+        LockManager::builder().store(RedisStore::open(&url).unwrap()).verbatim_namespace("shop\n"),
+    ] {
+        let outcome = builder.build().unwrap().lock("{k}").once(SOON).acquire_once().await;
+        assert!(matches!(outcome, Err(LockError::AlreadyDone { .. })), "{outcome:?}");
+    }
+}
+
+#[test]
 fn a_password_is_not_checked_for_stray_text() {
     for url in [
         "postgres://app:a #b&c=d@db.test/shop",
@@ -162,7 +208,7 @@ async fn an_encoded_character_is_part_of_the_namespace_on_every_store() {
             ("shop%5C&ttl=20s", r"shop\"),
             ("shop%5Cu0026ttl=20s", r"shop\u0026ttl=20s"),
         ] {
-            let by_builder = builder(url.clone()).namespace(namespace).connect().await.unwrap();
+            let by_builder = builder(url.clone()).verbatim_namespace(namespace).connect().await.unwrap();
             let by_url = builder(format!("{url}?namespace={written}")).connect().await.unwrap();
             let _held = by_builder.lock("job").acquire().await.unwrap();
             assert!(by_url.lock("job").acquire_or_none().await.unwrap().is_none(), "{url}: {written}");

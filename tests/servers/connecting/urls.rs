@@ -241,20 +241,18 @@ fn quotes_around_a_url_are_named() {
 
 /// Programs may hold locks under such a name, so there is a way to write it.
 #[tokio::test]
-async fn a_namespace_with_encoded_white_space_or_quotes_around_it_is_kept_and_told_once() {
+async fn a_namespace_with_encoded_white_space_or_quotes_around_it_is_kept_without_a_warning() {
     let server = RedisServer::start_with(&["--appendonly", "yes"]);
     let log = Warnings::default();
     let _logs = set_default(log.clone());
-    for (written, namespace, told) in [
-        ("shop%0A", "shop\n", r#""shop\n""#),
-        ("shop%0D%0A", "shop\r\n", r#""shop\r\n""#),
-        ("+shop", " shop", r#"" shop""#),
-        ("%22shop%22", "\"shop\"", r#""\"shop\"""#),
-        ("shop%EF%BB%BF", "shop\u{feff}", r#""shop\u{feff}""#),
+    for (written, namespace) in [
+        ("shop%0A", "shop\n"),
+        ("shop%0D%0A", "shop\r\n"),
+        ("+shop", " shop"),
+        ("%22shop%22", "\"shop\""),
+        ("shop%EF%BB%BF", "shop\u{feff}"),
     ] {
         let locks = long_timeouts::connect(format!("{}?namespace={written}", server.url())).await.unwrap();
-        let told_of = log.take();
-        assert!(told_of.len() == 1 && told_of[0].contains(told), "{told_of:?}");
         let guard = locks.lock("k").acquire().await.unwrap();
         assert!(server.has(&format!("{namespace}:k")).await);
         guard.release().await.unwrap();

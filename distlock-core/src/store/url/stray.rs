@@ -34,13 +34,24 @@ pub(in crate::store) fn split_query(rest: &str) -> Result<(&str, &str), String> 
 
 /// Fails if a part of the URL that names the locks starts or ends with an invisible character or a quote.
 pub(in crate::store) fn check_ends(part: &str, text: &str) -> Result<(), String> {
-    let ends = [("starts", text.chars().next()), ("ends", text.chars().next_back())];
-    for (position, char) in ends {
-        if let Some(char) = char.filter(|&char| is_invisible(char) || is_quote(char)) {
-            return Err(stray_character(&format!("the URL's {part} {position} with"), char));
-        }
-    }
-    Ok(())
+    let Some((position, char)) = stray_end(text) else { return Ok(()) };
+    Err(stray_character(&format!("the URL's {part} {position} with"), char))
+}
+
+/// Like [`check_ends`], for a namespace that was passed to the builder, which has no percent-encoding.
+pub(crate) fn check_builder_namespace(namespace: &str) -> Result<(), String> {
+    let Some((position, char)) = stray_end(namespace) else { return Ok(()) };
+    Err(format!(
+        "the namespace {namespace:?} {position} with {}; remove it, or use `.verbatim_namespace(..)` if locks or \
+         completion records are already stored under this name",
+        describe(char)
+    ))
+}
+
+/// Returns an invisible character or a quote with which `text` "starts" or "ends".
+fn stray_end(text: &str) -> Option<(&'static str, char)> {
+    let ends = [("starts", text.chars().next()?), ("ends", text.chars().next_back()?)];
+    ends.into_iter().find(|&(_, char)| is_invisible(char) || is_quote(char))
 }
 
 fn check_location(location: &str) -> Result<(), String> {
@@ -144,14 +155,18 @@ fn comments(text: &str) -> impl Iterator<Item = &str> {
     signs.filter(|&at| text[..at].ends_with(is_invisible)).map(|at| &text[at + 1..])
 }
 
-fn stray_character(problem: &str, char: char) -> String {
-    let cause = match char {
+fn describe(char: char) -> String {
+    match char {
         '#' => "`#`, which starts a comment in some env files".to_owned(),
         '\r' => "a carriage return, probably from a file with Windows line endings (CRLF)".to_owned(),
         '\n' => "a line break".to_owned(),
         _ if is_quote(char) => "a quote, which some env files keep as part of the value".to_owned(),
         _ => format!("whitespace or an invisible character ({char:?})"),
-    };
+    }
+}
+
+fn stray_character(problem: &str, char: char) -> String {
+    let cause = describe(char);
     let encoded: Vec<_> = char.to_string().bytes().map(|byte| format!("%{byte:02X}")).collect();
     format!("{problem} {cause}; remove it, or write it as `{}` if it is part of the name", encoded.concat())
 }

@@ -24,7 +24,7 @@ impl RedisStore {
     /// and `response_timeout`, apply as in [`LockManager::connect`](crate::LockManager::connect). These
     /// parameters do not apply, and are logged as a warning:
     ///
-    /// - `namespace`, `ttl` and `owner`, which belong to the manager. Set them on its builder.
+    /// - `ttl` and `owner`, which belong to the manager. Set them on its builder.
     /// - `db`, except on a Unix socket. Put the database in the path, as in `redis://host/2`.
     /// - Unknown parameters, and those of other deployments, such as `restart_delay`.
     ///
@@ -32,11 +32,12 @@ impl RedisStore {
     /// Otherwise the manager cannot reject TTLs that are longer than the delay.
     ///
     /// # Errors
-    /// Returns [`LockError::Config`] if the URL or one of its settings is invalid.
+    /// Returns [`LockError::Config`] if the URL or one of its settings is invalid, or if the URL has a `namespace`.
+    /// Set the namespace on the manager's builder.
     /// Returns a transient [`LockError::Store`] if the process has no file descriptor to spare for a certificate.
     pub fn open(url: &str) -> Result<Self, LockError> {
         let (endpoint, overrides) = parse(url, Kind::Server)?;
-        Self::at(endpoint, RedisSettings::without_manager(overrides)?)
+        Self::at(endpoint, RedisSettings::without_manager(&overrides)?)
     }
 }
 
@@ -50,11 +51,11 @@ impl ClusterStore {
     /// [`RedisStore::open`](crate::RedisStore::open). The other URLs must have the same settings, or none.
     ///
     /// # Errors
-    /// Returns [`LockError::Config`] if `urls` is empty or a URL is invalid.
+    /// Returns [`LockError::Config`] if `urls` is empty, or a URL is invalid or has a `namespace`.
     /// Returns a transient [`LockError::Store`] if the process has no file descriptor to spare for a certificate.
     pub fn open<'a>(urls: impl IntoIterator<Item = &'a str>) -> Result<Self, LockError> {
         let (seeds, overrides) = seeds(urls)?;
-        Self::at(seeds, RedisSettings::without_manager(overrides)?)
+        Self::at(seeds, RedisSettings::without_manager(&overrides)?)
     }
 }
 
