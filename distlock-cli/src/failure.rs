@@ -7,7 +7,10 @@ use std::{
 
 use distlock_core::LockError;
 
-use crate::text::{format_duration, printable};
+use crate::{
+    key_text::shown_key,
+    text::{format_duration, printable},
+};
 
 /// Invalid arguments or URL (`EX_USAGE` in `sysexits.h`).
 pub(crate) const USAGE: u8 = 64;
@@ -65,7 +68,7 @@ impl From<LockError> for Failure {
 fn message(error: &LockError) -> String {
     match error {
         LockError::AlreadyDone { key, holder, .. } => {
-            let key = printable(key);
+            let key = shown_key(key);
             let who = printable(holder.label.as_deref().unwrap_or("someone else"));
             let left = match holder.remaining {
                 Some(left) => format!("; it can run again in {}", format_duration(left)),
@@ -74,7 +77,7 @@ fn message(error: &LockError) -> String {
             format!("`{key}` was already completed by {who}{left}")
         }
         LockError::Busy { key, waited, remaining, holder, .. } => {
-            let key = printable(key);
+            let key = shown_key(key);
             let label = holder.as_ref().and_then(|holder| holder.label.as_deref());
             let who = printable(label.unwrap_or("someone else"));
             let left = match remaining {

@@ -5,9 +5,9 @@ use serde_json::json;
 use crate::{
     args::ForgetOptions,
     failure::{Failure, print_stderr},
+    key_text::shown_key,
     output,
     server::Servers,
-    text::printable,
 };
 
 /// The exit status if the key has no completion record.
@@ -17,7 +17,7 @@ const NO_RECORD: u8 = 1;
 pub(crate) async fn run(servers: &Servers, options: &ForgetOptions) -> Result<u8, Failure> {
     let manager = servers.connect().await?;
     let is_removed = manager.forget(&options.key).await?;
-    let key = printable(&options.key);
+    let key = shown_key(&options.key);
     let outcome = if is_removed {
         format!("removed the completion record of `{key}`; it can run again")
     } else {

@@ -7,10 +7,11 @@ use crate::{
     failure::Failure,
     holder_text::{format_age, format_label, format_lease, format_started, format_waiters, is_done},
     json,
+    key_text::shown_key,
     locks::{Lock, Scanner},
     output,
     server::Servers,
-    text::{Table, printable, terminal_width},
+    text::{Table, terminal_width},
 };
 
 /// How many rows are buffered and sorted at a time.
@@ -42,7 +43,7 @@ pub(crate) async fn run(servers: &Servers, options: &ListOptions) -> Result<u8, 
 
 fn no_locks_message(prefix: &str) -> String {
     let scope =
-        if prefix.is_empty() { String::new() } else { format!(" with the prefix `{}`", printable(prefix)) };
+        if prefix.is_empty() { String::new() } else { format!(" with the prefix `{}`", shown_key(prefix)) };
     format!("no locks are held{scope}; add `--done` to list the completion records")
 }
 
@@ -64,7 +65,7 @@ async fn print_json(manager: &LockManager, options: &ListOptions) -> Result<usiz
 async fn print_locks(manager: &LockManager, prefix: &str) -> Result<usize, Failure> {
     let row = |lock: &Lock| {
         vec![
-            printable(lock.key()),
+            shown_key(lock.key()),
             lock.format_holders(),
             format_age(lock.oldest()),
             format_lease(lock.next_to_expire()),
@@ -80,7 +81,7 @@ async fn print_locks(manager: &LockManager, prefix: &str) -> Result<usize, Failu
 /// Prints the table of completion records, and returns their number.
 async fn print_records(manager: &LockManager, prefix: &str) -> Result<usize, Failure> {
     let row = |record: &Holder| {
-        vec![printable(&record.key), format_label(record), format_started(record), format_lease(record)]
+        vec![shown_key(&record.key), format_label(record), format_started(record), format_lease(record)]
     };
     let mut table = Printer::new(&["KEY", "COMPLETED BY", "STARTED", "EXPIRES IN"]);
     let mut print = |records: Vec<Holder>| {

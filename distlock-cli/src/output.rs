@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal, Write};
 
 use crate::{
     failure::{Failure, print_stderr},
-    text::printable,
+    key_text::shown_key,
 };
 
 /// Writes to standard output and flushes it.
@@ -30,7 +30,7 @@ pub(crate) fn hint_if_pattern(argument: &str) {
         hint(&format!(
             "`{}` is not a pattern, so `*` only matches itself; to list the keys that start with a prefix, use \
              `distlock ls PREFIX`",
-            printable(argument)
+            shown_key(argument)
         ));
     }
 }

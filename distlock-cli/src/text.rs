@@ -5,6 +5,9 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use icu_properties::props::{
+    BinaryProperty, DefaultIgnorableCodePoint, EnumeratedProperty, GeneralCategory, GeneralCategoryGroup,
+};
 use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
 /// The narrowest column that is still useful.
@@ -13,11 +16,12 @@ const MIN_COLUMN_WIDTH: usize = 10;
 /// Marks truncated text. It is one column wide.
 pub(crate) const ELLIPSIS: &str = "\u{2026}";
 
-/// Escapes the characters in an untrusted string that a terminal would interpret or could not display.
+/// Escapes the characters in an untrusted string that a terminal would interpret or could not display. For a key, use
+/// `shown_key`.
 pub(crate) fn printable(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for char in text.chars() {
-        if char.is_control() || char.width() == Some(0) || is_bidirectional(char) {
+        if is_unprintable(char) {
             shown.extend(char.escape_unicode());
         } else {
             shown.push(char);
@@ -26,9 +30,16 @@ pub(crate) fn printable(text: &str) -> String {
     shown
 }
 
-/// Returns `true` for bidirectional control characters, which reorder the surrounding text.
-fn is_bidirectional(char: char) -> bool {
-    matches!(char, '\u{200e}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+/// Returns `true` for a control character, and for one that is drawn as nothing, as a space or as a placeholder box.
+pub(crate) fn is_unprintable(char: char) -> bool {
+    const BLANK_BRAILLE_PATTERN: char = '\u{2800}';
+    if char.is_ascii() {
+        return char.is_control();
+    }
+    GeneralCategoryGroup::Other.contains(GeneralCategory::for_char(char))
+        || DefaultIgnorableCodePoint::for_char(char)
+        || char.is_whitespace()
+        || char == BLANK_BRAILLE_PATTERN
 }
 
 /// Formats a duration with one or two units: `250ms`, `2.5s`, `4m 10s`, `3h 5m`, `2d 4h`.

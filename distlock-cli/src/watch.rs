@@ -13,8 +13,9 @@ use tokio::time::Instant;
 use crate::{
     failure::Failure,
     holder_text::{format_holder, is_done},
+    key_text::shown_key,
     locks::{Lock, Scanner, pause_after_reading},
-    text::{age, printable},
+    text::age,
 };
 
 /// The maximum number of rows in a view. The totals still include every holder.
@@ -297,7 +298,7 @@ impl Scan<'_> {
 /// as it is and with its escapes.
 pub(crate) fn is_match(holder: &Holder, filter: &str) -> bool {
     let contains = |key: &str| format!("{key} {}", format_holder(holder)).to_lowercase().contains(filter);
-    filter.is_empty() || contains(&holder.key) || contains(&printable(&holder.key))
+    filter.is_empty() || contains(&holder.key) || contains(&shown_key(&holder.key))
 }
 
 impl Filtered<'_> {

@@ -10,6 +10,7 @@ use unicode_width::UnicodeWidthStr;
 
 use crate::{
     holder_text::{format_age, format_label, format_lease, format_started, format_waiters},
+    key_text::shown_key,
     text::{ELLIPSIS, format_duration, printable, truncate, truncate_middle, wrap},
     watch::{Row, Subject, View},
 };
@@ -137,7 +138,7 @@ impl Renderer {
     fn columns(&mut self, view: &View, width: usize) -> Columns {
         let widest =
             |cell: fn(&Row) -> String| view.rows.iter().map(|row| cell(row).width()).max().unwrap_or(0);
-        self.key = self.key.max(widest(|row| printable(row.lock.key())));
+        self.key = self.key.max(widest(|row| shown_key(row.lock.key())));
         let (heading, widest_holder) = match view.subject {
             Subject::Locks => ("HOLDER", widest(|row| row.lock.format_holders())),
             Subject::Records => ("COMPLETED BY", widest(|row| format_label(row.lock.first()))),
@@ -219,7 +220,7 @@ impl Columns {
     fn row(&self, row: &Row) -> Line<'static> {
         let (lock, first, lease) = (&row.lock, row.lock.first(), row.lock.next_to_expire());
         let gap = if self.is_narrow { 1 } else { GAP };
-        let key = truncate_middle(&printable(lock.key()), self.key.saturating_sub(gap));
+        let key = truncate_middle(&shown_key(lock.key()), self.key.saturating_sub(gap));
         let mut spans = vec![Span::raw(cell(&key, self.key))];
         if self.subject == Subject::Records {
             let cells = self.record_cells(&format_label(first), &format_started(first), &format_lease(first));

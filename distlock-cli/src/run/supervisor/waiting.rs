@@ -19,7 +19,7 @@ use crate::{
     args::RunOptions,
     failure::print_stderr,
     holder_text::{format_holder, is_done},
-    text::printable,
+    key_text::shown_key,
 };
 
 /// The variable with the holder IDs of the enclosing runs, separated by spaces.
@@ -47,7 +47,7 @@ async fn announcement(manager: &LockManager, options: &RunOptions) -> Option<Str
         return None;
     }
     let nested = |key| {
-        let key = printable(key);
+        let key = shown_key(key);
         format!("waiting for `{key}`, which {HELD_BY_ENCLOSING}")
     };
     for key in options.keys().filter(|_| !enclosing.is_empty()) {
@@ -76,10 +76,10 @@ async fn announcement(manager: &LockManager, options: &RunOptions) -> Option<Str
             0 => String::new(),
             count => format!(" and {count} more"),
         };
-        let (key, holder) = (printable(key), format_holder(first));
+        let (key, holder) = (shown_key(key), format_holder(first));
         return is_terminal.then(|| format!("waiting for `{key}`, which is held by {holder}{others}"));
     }
-    is_terminal.then(|| format!("waiting for `{}`", printable(&options.key)))
+    is_terminal.then(|| format!("waiting for `{}`", shown_key(&options.key)))
 }
 
 const HELD_BY_ENCLOSING: &str = "is held by an enclosing `distlock run`; that run only releases the lock when its \
