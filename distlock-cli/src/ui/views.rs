@@ -6,7 +6,7 @@
 use std::{
     collections::HashMap,
     sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use axum::body::Bytes;
@@ -21,6 +21,7 @@ use crate::{
     args::UiOptions,
     holder_text::{format_holder, format_label, is_done},
     json::{holder, millis, unix_millis},
+    key_text::shown_key,
     locks::MAX_LISTED_HOLDERS,
     text::printable,
     watch::{Row, Subject, View, Watcher, is_match},
@@ -95,9 +96,10 @@ impl Views {
 fn to_json(servers: &str, options: &UiOptions, filter: &str, view: &View) -> String {
     json!({
         "servers": printable(servers),
-        "prefix": printable(&options.prefix),
+        "prefix": shown_key(&options.prefix),
         "allow_break": options.allow_break,
         "every_ms": millis(options.every),
+        "now_unix_ms": unix_millis(SystemTime::now()),
         "filter": filter,
         "rows": view.rows.iter().map(|row| row_to_json(row, filter)).collect::<Vec<_>>(),
         "matches": view.matches,
@@ -115,13 +117,14 @@ fn to_json(servers: &str, options: &UiOptions, filter: &str, view: &View) -> Str
 /// summary and the list of its holders. Of a large semaphore, only the first holders that match the filter are listed.
 fn row_to_json(Row { lock, ttl }: &Row, filter: &str) -> Value {
     let mut object = holder_to_json(lock.first());
-    object["shown_key"] = printable(lock.key()).into();
+    object["shown_key"] = shown_key(lock.key()).into();
     object["since_unix_ms"] = lock.oldest().since.and_then(unix_millis).into();
     object["started_unix_ms"] = lock.first().started.and_then(unix_millis).into();
     object["remaining_ms"] = lock.next_to_expire().remaining.map(millis).into();
     object["ttl_ms"] = ttl.map(millis).into();
     if lock.is_semaphore() {
         object["summary"] = lock.format_holders().into();
+        object["holder_count"] = lock.holders().len().into();
         let is_small = lock.holders().len() <= MAX_LISTED_HOLDERS;
         let listed = lock.holders().iter().filter(|holder| is_small || is_match(holder, filter));
         object["holders"] = listed.take(MAX_LISTED_HOLDERS).map(holder_to_json).collect();

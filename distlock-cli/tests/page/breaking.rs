@@ -1,10 +1,14 @@
 //! The Break button: which lease it ends, and how the page reports the outcome.
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering, time::Duration};
 
 use rustix::process::Signal;
 
-use crate::{browser::Browser, load::Load};
+use crate::{browser::Browser, gateway::Gateway, load::Load};
+
+/// The labels of a semaphore's holders, with commas between them.
+const HOLDERS: &str =
+    "[...document.querySelectorAll('.permit')].map((item) => item.textContent.split(' ').pop()).join()";
 
 #[tokio::test]
 async fn a_lock_is_broken_after_a_confirmation_only() {
@@ -36,14 +40,13 @@ async fn a_semaphore_is_one_row_and_one_of_its_permits_can_be_broken() {
     load.share("provider", 2, &["web-1:311", "web-2:298", "web-3:305"]).await;
     let browser = Browser::start().await;
     browser.open(&load.address).await;
-    let holder = "document.querySelector('.lock .holder')";
-    browser.wait_for(&format!("{holder}?.textContent === '2 of 2 held, 1 waiting'")).await;
+    browser.wait_to_see("2 of 2 held, 1 waiting").await;
     assert_eq!(browser.eval("document.querySelectorAll('.lock').length").await, 1);
     browser.click(".lock .break").await;
     browser.click("#confirm-permit option:last-child").await;
     assert_eq!(browser.eval("document.getElementById('confirm-holder').textContent").await, "web-2:298");
     browser.click("#confirm-yes").await;
-    browser.wait_for(&format!("{holder}.title === 'web-1:311\\nweb-3:305'")).await;
+    browser.wait_for(&format!("{HOLDERS} === 'web-1:311,web-3:305'")).await;
     browser.close().await;
 }
 
@@ -53,8 +56,7 @@ async fn the_dialog_preselects_a_permit_only_if_the_filter_leaves_one_holder() {
     load.share("provider", 3, &["web-1:311", "web-2:298", "web-3:305"]).await;
     let browser = Browser::start().await;
     browser.open(&load.address).await;
-    let holders = "document.querySelector('.lock .holder')?.title";
-    browser.wait_for(&format!("{holders} === 'web-1:311\\nweb-2:298\\nweb-3:305'")).await;
+    browser.wait_for(&format!("{HOLDERS} === 'web-1:311,web-2:298,web-3:305'")).await;
     browser.type_into("#filter", "web-3").await;
     browser.click(".lock .break").await;
     browser.click("#confirm-yes").await;
@@ -65,7 +67,7 @@ async fn the_dialog_preselects_a_permit_only_if_the_filter_leaves_one_holder() {
 
     // A backspace leaves `web-`, which matches both of them.
     browser.type_into("#filter", "\u{e003}").await;
-    browser.wait_for(&format!("{holders} === 'web-1:311\\nweb-2:298'")).await;
+    browser.wait_for(&format!("{HOLDERS} === 'web-1:311,web-2:298'")).await;
     browser.click(".lock .break").await;
     assert_eq!(browser.eval("document.getElementById('confirm-yes').disabled").await, true);
     browser.close().await;
@@ -120,5 +122,71 @@ async fn a_break_without_a_response_is_reported_as_unconfirmed() {
     load.signal(Signal::STOP);
     browser.click("#confirm-yes").await;
     browser.wait_to_see("break the lock on report:monthly, which may still take effect").await;
+    browser.close().await;
+}
+
+#[tokio::test]
+async fn a_redirect_to_a_login_page_is_not_reported_as_a_success() {
+    let mut load = Load::start().await;
+    load.hold("report:monthly", "worker-2:91").await;
+    load.complete("nightly", "web-1:311").await;
+    let gateway = Gateway::to(&load).await;
+    gateway.faults.is_logged_out.store(true, Ordering::SeqCst);
+    let browser = Browser::start().await;
+    browser.open(&gateway.address).await;
+    for (subject, key, action) in [
+        ("locks", "report:monthly", "break the lock on"),
+        ("records", "nightly", "remove the completion record of"),
+    ] {
+        browser.click(&format!("#subject option[value={subject}]")).await;
+        browser.wait_to_see(key).await;
+        browser.click(".break").await;
+        browser.click("#confirm-yes").await;
+        browser
+            .wait_to_see(&format!("failed to {action} {key}: a proxy responded instead of distlock"))
+            .await;
+    }
+    browser.close().await;
+}
+
+#[tokio::test]
+async fn the_record_of_a_locked_key_can_be_removed() {
+    let mut load = Load::start().await;
+    load.complete("nightly", "web-1:311").await;
+    load.hold("nightly", "worker-2:91").await;
+    let browser = Browser::start().await;
+    browser.open(&load.address).await;
+    browser.click("#subject option[value=records]").await;
+    browser.wait_to_see("web-1:311").await;
+    browser.click(".record .break").await;
+    browser.click("#confirm-yes").await;
+    browser.wait_to_see("nightly can run again").await;
+    browser.wait_to_see("no completion records").await;
+    assert!(load.server.has("lock:nightly").await);
+    browser.close().await;
+}
+
+#[tokio::test]
+async fn a_successful_break_does_not_hide_the_failure_of_another() {
+    let mut load = Load::start().await;
+    load.server.command::<()>(&["SET", "lock:first", "x"]).await;
+    load.hold("second", "worker-2:91").await;
+    let gateway = Gateway::to(&load).await;
+    let browser = Browser::start().await;
+    browser.open(&gateway.address).await;
+    browser.wait_for("document.querySelectorAll('.lock').length === 2").await;
+    let delay = gateway.faults.posts.write().await;
+    for key in ["first", "second"] {
+        browser.click(&format!("[data-key={key}] .break")).await;
+        browser.click("#confirm-yes").await;
+        browser.wait_to_see(&format!("trying to break the lock on {key}")).await;
+    }
+    load.server.command::<()>(&["SET", "lock:first", "the next holder"]).await;
+    drop(delay);
+    browser.wait_to_see("broke the lock on second").await;
+    browser.wait_to_see("failed to break the lock on first").await;
+    // The success disappears by itself, and the failure stays.
+    browser.wait_for("!document.body.innerText.includes('broke the lock')").await;
+    browser.wait_to_see("failed to break the lock on first").await;
     browser.close().await;
 }

@@ -131,20 +131,32 @@ impl Browser {
         .await;
     }
 
-    /// Clicks the element that matches a CSS selector. The element must be visible.
-    pub(crate) async fn click(&self, selector: &str) {
+    /// Returns the `WebDriver` path of the element that matches a CSS selector.
+    async fn find(&self, selector: &str) -> String {
         let found = self.post("element", json!({ "using": "css selector", "value": selector })).await;
         let id = found.as_object().and_then(|found| found.values().next()).and_then(Value::as_str);
-        let id = id.expect("an element");
-        self.post(&format!("element/{id}/click"), json!({})).await;
+        format!("element/{}", id.expect("an element"))
+    }
+
+    /// Clicks the element that matches a CSS selector. The element must be visible.
+    pub(crate) async fn click(&self, selector: &str) {
+        self.post(&format!("{}/click", self.find(selector).await), json!({})).await;
     }
 
     /// Types into the element that matches a CSS selector.
     pub(crate) async fn type_into(&self, selector: &str, text: &str) {
-        let found = self.post("element", json!({ "using": "css selector", "value": selector })).await;
-        let id = found.as_object().and_then(|found| found.values().next()).and_then(Value::as_str);
-        let id = id.expect("an element");
-        self.post(&format!("element/{id}/value"), json!({ "text": text })).await;
+        self.post(&format!("{}/value", self.find(selector).await), json!({ "text": text })).await;
+    }
+
+    /// Returns what a screen reader calls the element that matches a CSS selector.
+    pub(crate) async fn accessible_name(&self, selector: &str) -> Value {
+        let path = format!("{}/{}/computedlabel", self.session, self.find(selector).await);
+        send(&self.client, Method::GET, &path, None).await
+    }
+
+    /// Runs a script at the start of each page that is opened from now on.
+    pub(crate) async fn run_before_each_page(&self, script: &str) {
+        self.devtools("Page.addScriptToEvaluateOnNewDocument", json!({ "source": script })).await;
     }
 
     /// Emulates a device's screen size and colour scheme.

@@ -64,9 +64,9 @@ async fn the_page_recovers_after_a_proxy_has_responded_with_502() {
     let browser = Browser::start().await;
     browser.open(&gateway.address).await;
     browser.wait_to_see("no locks are held").await;
-    gateway.fail_next.store(true, Ordering::SeqCst);
+    gateway.faults.fail_next.store(true, Ordering::SeqCst);
     gateway.upstream.cut();
-    eventually(SOON, async || !gateway.fail_next.load(Ordering::SeqCst)).await;
+    eventually(SOON, async || !gateway.faults.fail_next.load(Ordering::SeqCst)).await;
     load.hold("report:monthly", "worker-2:91").await;
     browser.wait_to_see("report:monthly").await;
     browser.wait_for(NO_WARNING).await;

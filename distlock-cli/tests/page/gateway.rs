@@ -11,8 +11,9 @@ use std::{
 use reqwest::Url;
 use test_support::Proxy;
 use tokio::{
-    io::{AsyncBufReadExt, AsyncWriteExt, BufReader, copy_bidirectional},
+    io::{AsyncBufReadExt, AsyncWriteExt, BufReader, copy, copy_bidirectional, sink},
     net::{TcpListener, TcpStream},
+    sync::RwLock,
     task::JoinSet,
 };
 
@@ -23,9 +24,18 @@ pub(crate) struct Gateway {
     pub(crate) address: String,
     /// Carries the proxy's connections to `distlock ui`.
     pub(crate) upstream: Proxy,
-    /// Makes the proxy respond to the next request with status 502, and is cleared by that request.
-    pub(crate) fail_next: Arc<AtomicBool>,
+    pub(crate) faults: Arc<Faults>,
     _accepting: JoinSet<()>,
+}
+
+#[derive(Default)]
+pub(crate) struct Faults {
+    /// Makes the proxy respond to the next request with status 502, and is cleared by that request.
+    pub(crate) fail_next: AtomicBool,
+    /// Makes the proxy redirect each `POST` to its login page.
+    pub(crate) is_logged_out: AtomicBool,
+    /// Each `POST` waits for a read lock, so a write lock delays them.
+    pub(crate) posts: RwLock<()>,
 }
 
 impl Gateway {
@@ -35,29 +45,37 @@ impl Gateway {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         address.set_port(Some(listener.local_addr().expect("its address").port())).expect("a host");
         address.set_path("/locks/");
-        let fail_next = Arc::<AtomicBool>::default();
-        let (port, fail, mut accepting) = (upstream.port(), Arc::clone(&fail_next), JoinSet::new());
+        let faults = Arc::<Faults>::default();
+        let (port, shared, mut accepting) = (upstream.port(), Arc::clone(&faults), JoinSet::new());
         accepting.spawn(async move {
             let mut requests = JoinSet::new();
             while let Ok((client, _)) = listener.accept().await {
-                requests.spawn(forward(client, port, Arc::clone(&fail)));
+                requests.spawn(forward(client, port, Arc::clone(&shared)));
             }
         });
-        Self { address: address.into(), upstream, fail_next, _accepting: accepting }
+        Self { address: address.into(), upstream, faults, _accepting: accepting }
     }
 }
 
 /// Forwards one request. It closes the connection, so that no later request can bypass the rewriting of the path.
-async fn forward(client: TcpStream, port: u16, fail_next: Arc<AtomicBool>) -> io::Result<()> {
+async fn forward(client: TcpStream, port: u16, faults: Arc<Faults>) -> io::Result<()> {
     let (mut client, mut head) = (BufReader::new(client), String::new());
     while !head.ends_with("\r\n\r\n") {
         if client.read_line(&mut head).await? == 0 {
             return Ok(());
         }
     }
-    let status = if !head.contains(" /locks/") {
+    let is_post = head.starts_with("POST ");
+    if is_post {
+        drop(faults.posts.read().await);
+    }
+    let status = if head.starts_with("GET /login ") {
+        "200 OK"
+    } else if !head.contains(" /locks/") {
         "404 Not Found"
-    } else if fail_next.swap(false, Ordering::SeqCst) {
+    } else if is_post && faults.is_logged_out.load(Ordering::SeqCst) {
+        "302 Found\r\nLocation: /login"
+    } else if faults.fail_next.swap(false, Ordering::SeqCst) {
         "502 Bad Gateway"
     } else {
         let head = head.replacen(" /locks/", " /", 1).replace("Connection: keep-alive", "Connection: close");
@@ -65,7 +83,8 @@ async fn forward(client: TcpStream, port: u16, fail_next: Arc<AtomicBool>) -> io
         server.write_all(head.as_bytes()).await?;
         return copy_bidirectional(&mut client, &mut server).await.map(drop);
     };
-    client
-        .write_all(format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n").as_bytes())
-        .await
+    let response = format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
+    client.write_all(response.as_bytes()).await?;
+    // Closing with an unread request body would reset the connection.
+    copy(&mut client, &mut sink()).await.map(drop)
 }

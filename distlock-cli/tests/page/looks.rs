@@ -56,3 +56,43 @@ async fn the_page_fits_phones_and_desks_and_can_be_read_in_light_and_dark() {
     }
     browser.close().await;
 }
+
+#[tokio::test]
+async fn no_window_width_cuts_off_a_button() {
+    // A row clips its content, so a button can be cut off inside the window.
+    const IS_WHOLE: &str = "document.querySelector('.break').getBoundingClientRect().right \
+        <= document.querySelector('.lock').getBoundingClientRect().right";
+    let load = Load::start().await;
+    // Enough rows for a scrollbar.
+    load.hold_many().await;
+    let browser = Browser::start().await;
+    browser.open(&load.address).await;
+    browser.wait_to_see("order:100").await;
+    for width in (724..=916).step_by(8) {
+        browser.emulate(width, 600, false, false).await;
+        browser.wait_for(&format!("innerWidth === {width}")).await;
+        assert_eq!(browser.eval(IS_WHOLE).await, true, "{width} px");
+    }
+    browser.close().await;
+}
+
+#[tokio::test]
+async fn the_rows_do_not_move_when_the_header_shows_the_age_of_the_view_or_larger_totals() {
+    /// Returns how far the list moves when the header gets longer texts.
+    const SHIFT: &str = "(() => { \
+        const top = (texts) => { \
+            ['scanned', 'holders', 'waiters', 'rate', 'longest'] \
+                .forEach((id, at) => document.getElementById(id).textContent = texts[at]); \
+            return document.querySelector('main').offsetTop; }; \
+        return top(['updated 59m 59s ago', '10000', '10000', '1000.0', '59m 59s']) - top(['', '1', '0', '0.0', '-']); })()";
+    let load = Load::start_with(&["--every", "5s", "--allow-break"]).await;
+    let browser = Browser::start().await;
+    browser.open(&load.address).await;
+    browser.wait_to_see("updated ").await;
+    for width in (320..=1440).step_by(60) {
+        browser.emulate(width, 600, false, false).await;
+        browser.wait_for(&format!("innerWidth === {width}")).await;
+        assert_eq!(browser.eval(SHIFT).await, 0, "{width} px");
+    }
+    browser.close().await;
+}

@@ -7,6 +7,7 @@ mod browser;
 mod connection;
 mod focus;
 mod gateway;
+mod keys;
 mod load;
 mod looks;
 mod pictures;

@@ -24,7 +24,7 @@ async fn pictures_are_taken_of_the_page_and_the_terminal() {
     load.share("pdf-renderer", 2, &["web-1:311", "web-2:298", "web-3:305"]).await;
     let browser = Browser::start().await;
     for (name, width, height, is_phone, is_dark) in
-        [("ui", 1240, 350, false, false), ("ui-phone-dark", 390, 844, true, true)]
+        [("ui", 1240, 380, false, false), ("ui-phone-dark", 390, 844, true, true)]
     {
         browser.emulate(width, height, is_phone, is_dark).await;
         browser.open(&load.address).await;

@@ -175,3 +175,50 @@ async fn the_page_says_when_the_server_has_gone_and_goes_on() {
     browser.wait_for("document.querySelector('#status.bad') === null").await;
     browser.close().await;
 }
+
+#[tokio::test]
+async fn ages_do_not_depend_on_the_clock_of_the_browser() {
+    let mut load = Load::start().await;
+    load.hold("report:monthly", "worker-2:91").await;
+    load.complete("nightly", "web-1:311").await;
+    let browser = Browser::start().await;
+    browser.run_before_each_page("{ const now = Date.now; Date.now = () => now() - 600_000; }").await;
+    browser.open(&load.address).await;
+    browser.wait_for(r"/^[\d.]+s$/.test(document.querySelector('.age')?.textContent)").await;
+    browser.click("#subject option[value=records]").await;
+    browser.wait_for(r"/^[\d.]+s ago$/.test(document.querySelector('.started')?.textContent)").await;
+    browser.close().await;
+}
+
+#[tokio::test]
+async fn a_phone_lists_the_holders_of_a_semaphore_without_a_break_button() {
+    let mut load = Load::start_with(&["--every", "200ms"]).await;
+    load.share("provider", 2, &["web-1:311", "web-2:298"]).await;
+    let browser = Browser::start().await;
+    browser.emulate(390, 844, true, false).await;
+    browser.open(&load.address).await;
+    browser.wait_to_see("2 held").await;
+    browser.click(".lock summary").await;
+    browser.wait_to_see("permit 0: web-1:311").await;
+    browser.wait_to_see("permit 1: web-2:298").await;
+    browser.close().await;
+}
+
+#[tokio::test]
+async fn the_dialog_and_the_row_say_that_they_list_only_some_holders() {
+    const NOTE: &str = "Only 64 of 70 holders are listed.";
+    let load = Load::start().await;
+    let (locks, mut guards) = (load.manager("web-1:311").await, Vec::new());
+    for _ in 0..70 {
+        guards.push(locks.lock("provider").permits(70).acquire().await.unwrap());
+    }
+    let browser = Browser::start().await;
+    browser.open(&load.address).await;
+    browser.wait_to_see("70 held").await;
+    browser.click(".lock .break").await;
+    browser.wait_to_see(NOTE).await;
+    browser.click("#confirm button[value=no]").await;
+    browser.click(".lock summary").await;
+    browser.wait_to_see(NOTE).await;
+    browser.close().await;
+}
