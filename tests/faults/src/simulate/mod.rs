@@ -75,7 +75,8 @@ use plan::{Fault, Kinds, Plan, seconds};
 /// - 104: a call is dropped before its completion record is stored, while another call waits.
 /// - 1799145441023: with `--unfair`, a release that is no longer polled outlasts a shutdown.
 /// - 1799200000732, 1799200000789: a shutdown releases a guard that is still in use, and its key is kept for a while.
-pub const ONCE_BROKEN: [u64; 35] = [
+/// - 1799162679006: a call sleeps through a pause for late records, and is then cancelled.
+pub const ONCE_BROKEN: [u64; 36] = [
     48,
     53,
     115,
@@ -111,6 +112,7 @@ pub const ONCE_BROKEN: [u64; 35] = [
     1_799_145_441_023,
     1_799_200_000_732,
     1_799_200_000_789,
+    1_799_162_679_006,
 ];
 
 /// How many of the regression seeds, from the first, were recorded without lock delays. A delay would move their calls

@@ -64,9 +64,10 @@ impl History {
         let starts_late = call.plan.once.is_some() || call.plan.asks == Asks::AllKeys;
         let head_start = if starts_late { self.in_flight() } else { 0 };
         let (waited, held) = (waited.saturating_sub(head_start), ran + head_start);
-        let has_waited = self.plan.is_mild()
-            && call.plan.wait != Wait::None
-            && waited > ROUND_TRIPS_TO_START * self.round_trip();
+        // Any fault can start a pause for late records, which is not a wait either.
+        let is_undelayed = if call.plan.once.is_some() { self.plan.is_quiet() } else { self.plan.is_mild() };
+        let has_waited =
+            is_undelayed && call.plan.wait != Wait::None && waited > ROUND_TRIPS_TO_START * self.round_trip();
         (has_waited && waited > held).then_some(WAITER_FACTOR * held)
     }
 
