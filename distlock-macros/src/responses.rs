@@ -1,5 +1,5 @@
-//! Rejects `once` on a function that returns an HTTP response, if distlock is built without the feature that reads its
-//! status. The type would otherwise pass for a plain value, and a 503 would be recorded as completed.
+//! Rejects `once` on a function that returns an HTTP response whose status distlock cannot read. The type would otherwise pass
+//! for a plain value, and a 503 would be recorded as completed.
 
 use syn::{Error, GenericArgument, PathArguments, Result, Type};
 
@@ -9,13 +9,15 @@ use crate::bindings::mentions;
 ///
 /// # Errors
 /// Reports a response type outside the `Err` of a `Result`.
-pub(crate) fn reject(output: &Type) -> Result<()> {
+pub(crate) fn reject(output: &Type, has_web_feature: bool) -> Result<()> {
     let value = ok_type(output).unwrap_or(output);
     // tonic's `Response<T>` has no status, and axum's `Response` needs no type argument.
     let is_axum_response = matches!(value, Type::Path(ty)
         if ty.path.segments.last().is_some_and(|last| last.ident == "Response" && last.arguments.is_empty()));
     let names = ["StatusCode", "HttpResponse", "IntoResponse", "Responder", "Redirect"];
-    if !is_axum_response && !names.iter().any(|name| mentions(value, name)) {
+    let is_response = is_axum_response || names.iter().any(|name| mentions(value, name));
+    let is_client_response = mentions(value, "reqwest") && mentions(value, "Response");
+    if !is_client_response && (has_web_feature || !is_response) {
         return Ok(());
     }
     let message = "`once` cannot tell whether this response is a success; add `done_if`, a function or closure that \
@@ -40,7 +42,7 @@ mod tests {
     use super::*;
 
     fn is_rejected(output: &str) -> bool {
-        reject(&syn::parse_str(output).expect("a type")).is_err()
+        reject(&syn::parse_str(output).expect("a type"), false).is_err()
     }
 
     #[test]
@@ -59,11 +61,13 @@ mod tests {
     }
 
     #[test]
-    fn the_message_names_done_if_before_a_feature_that_may_not_read_the_type() {
+    fn reqwests_response_needs_done_if_with_or_without_a_web_feature() {
         let output = syn::parse_str("Result<reqwest::Response>").expect("a type");
-        let message = reject(&output).expect_err("a response").to_string();
-        let (before_feature, _) = message.split_once("axum").expect("the feature");
-        assert!(before_feature.contains("`done_if`"), "{message}");
+        for has_web_feature in [false, true] {
+            let message = reject(&output, has_web_feature).expect_err("a response").to_string();
+            let (before_feature, _) = message.split_once("axum").expect("the feature");
+            assert!(before_feature.contains("`done_if`"), "{message}");
+        }
     }
 
     #[test]
