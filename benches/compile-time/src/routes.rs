@@ -12,8 +12,8 @@ const CASES: [&str; 6] = [
     "",
     r#"key = "a:{id}""#,
     r#"key = "a:{id}", detach"#,
-    r#"key = "a:{id}", once = "1h""#,
-    r#"key = "a:{id}", once = "1h", replay"#,
+    r#"key = "a:{id}", once = "1h", detach = false"#,
+    r#"key = "a:{id}", once = "1h", replay, fingerprint = none, detach = false"#,
     r#"keys = ["a:{id}", "b:{id}"]"#,
 ];
 
@@ -38,7 +38,7 @@ pub fn measure(directory: &Path, distlock: &Path) -> Outcome<()> {
     }
     println!("CPU time for the release build of one route, shortest of {ROUNDS} rounds");
     for (case, time) in CASES.iter().zip(shortest) {
-        println!("  {case:<40} {time:>6.2} s {:>6.2} of no lock", time / shortest[0]);
+        println!("  {case:<72} {time:>6.2} s {:>6.2} of no lock", time / shortest[0]);
     }
 
     let mut lines = Vec::new();
@@ -49,7 +49,7 @@ pub fn measure(directory: &Path, distlock: &Path) -> Outcome<()> {
     println!("unoptimised LLVM lines that the lock adds to each further route");
     for (case, total) in CASES.iter().zip(&lines).skip(1) {
         let added = total - lines[0];
-        println!("  {case:<40} {added:>6.0} {:>8.2} of a plain lock", added / (lines[1] - lines[0]));
+        println!("  {case:<72} {added:>6.0} {:>8.2} of a plain lock", added / (lines[1] - lines[0]));
     }
     Ok(())
 }
