@@ -99,7 +99,7 @@ fn a_call_that_starts_as_a_drain_ends_is_neither_cancelled_nor_left_locked() {
 
 #[test]
 fn a_shutdown_waits_for_a_release_that_is_starting() {
-    race_is_absent(Memory, 421, 421);
+    race_is_absent(Memory, 421, 1168);
 }
 
 #[test]
