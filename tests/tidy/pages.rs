@@ -22,10 +22,9 @@ fn the_index_names_every_page_and_its_code_is_compiled() {
         let link = file.replace("docs/", "][");
         assert!(index.contains(&link), "{INDEX}: name {file} in a table of pages");
         assert!(guide.contains(&format!("\"../{file}\"")), "src/guide.rs: include {file}");
-        // `tests/drivers` compiles these blocks, with crates that the doctests do not have.
-        let page = ["sqlx_0_8/wrapper.rs", "error_stack/handler.rs"].iter().fold(page, |page, block| {
-            page.replace(&format!("```rust,ignore\n{}", text(&format!("tests/drivers/tests/{block}"))), "")
-        });
+        // `tests/drivers` compiles this block, with a version of sqlx that the doctests do not have.
+        let wrapper = text("tests/drivers/tests/sqlx_0_8/wrapper.rs");
+        let page = page.replace(&format!("```rust,ignore\n{wrapper}"), "");
         assert!(!page.contains("```rust,ignore"), "{file}: a block is ignored; let it compile");
     }
 }

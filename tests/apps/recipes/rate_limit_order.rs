@@ -1,4 +1,4 @@
-//! "Rate limit" in `docs/locks.md` advises making the rate limit the last of several attributes.
+//! "A rate limit" in `docs/locks.md` advises making the rate limit the last of several attributes.
 
 use std::time::Duration;
 

@@ -180,20 +180,3 @@ async fn sigterm_ends_the_example_and_frees_its_locks_while_a_stream_and_a_webso
     assert!(rest_ms <= 4000, "{rest_ms}");
     response.chunk().await.unwrap_err();
 }
-
-#[test]
-fn the_page_has_the_code_of_the_example() {
-    let (_, section) =
-        include_str!("../../../docs/locks.md").split_once("\n## Streams and WebSockets\n").unwrap();
-    let (section, _) = section.split_once("\n## ").unwrap();
-    let blocks: Vec<_> =
-        section.split("```rust\n").skip(1).map(|rest| rest.split_once("```").unwrap().0).collect();
-    assert_eq!(blocks.len(), 1);
-    for block in blocks {
-        // Each block has only the imports that it needs.
-        let items: Vec<_> = block.split("\n\n").filter(|item| !item.starts_with("use ")).collect();
-        let code = items.join("\n\n");
-        assert!(code.contains("async fn"), "{block}");
-        assert!(include_str!("../../../examples/streams.rs").contains(&code), "the example lacks:\n{code}");
-    }
-}

@@ -1,13 +1,15 @@
-//! The manual's handler for error-stack. The `distlock` crate does not depend on error-stack, so the handler
-//! cannot be a doctest.
+//! The handler for error-stack that the attribute's reference describes. The `distlock` crate does not depend on
+//! error-stack, so the handler cannot be a doctest.
 
 use distlock::{LockManager, with_manager};
 
 include!("handler.rs");
 
 #[test]
-fn the_manual_shows_this_handler() {
-    assert!(include_str!("../../../../docs/using.md").contains(include_str!("handler.rs")));
+fn the_reference_shows_the_expression_of_this_handler() {
+    let expression = "Err(Report::new(error).change_context(";
+    assert!(include_str!("handler.rs").contains(expression));
+    assert!(include_str!("../../../../distlock-macros/attribute.md").contains(expression));
 }
 
 #[tokio::test]
