@@ -94,7 +94,7 @@ async fn a_snapshot_that_is_older_than_the_lock_fails_the_check() {
     assert!(lock.is_held());
 }
 
-/// The remedy of `docs/postgres.md` for a transaction under row-level security.
+/// The remedy of `docs/postgres-operations.md` for a transaction under row-level security.
 #[tokio::test]
 async fn a_tenants_transaction_commits_after_it_has_reset_its_role() {
     let db = Database::start().await;

@@ -14,7 +14,7 @@ use tokio_postgres::types::{ToSql, Type};
     message = "distlock cannot run queries through `{Self}`",
     note = "`check_database` takes a `&tokio_postgres::Client` or a `&sqlx::PgPool`; `check`, `commit` and `commit_done` take a transaction",
     note = "for sqlx 0.9, enable the `sqlx` feature of distlock",
-    note = "for sqlx 0.8, disable that feature, copy the `Checked` wrapper from the manual (`distlock::guide::postgres`, \"sqlx 0.8 and other wrappers\"), and pass `Checked(tx)`, or `Checked(pool.begin().await?)` to `check_database`",
+    note = "for sqlx 0.8, disable that feature, copy the `Checked` wrapper from the manual (`distlock::guide::postgres_transactions`, \"sqlx 0.8 and other wrappers\"), and pass `Checked(tx)`, or `Checked(pool.begin().await?)` to `check_database`",
     note = "for deadpool-postgres, write `let client: &mut tokio_postgres::Client = &mut pooled;`, and pass `client.transaction().await?`, or `&*client` to `check_database`"
 )]
 pub trait SqlExecutor: Send {
@@ -41,7 +41,7 @@ pub trait SqlExecutor: Send {
     message = "`{Self}` is not a PostgreSQL transaction that distlock can commit",
     note = "pass a `tokio_postgres::Transaction` or a `sqlx::Transaction`: by value to commit it, or as `&mut` to `check`",
     note = "for sqlx 0.9, enable the `sqlx` feature of distlock",
-    note = "for sqlx 0.8, disable that feature, copy the `Checked` wrapper from the manual (`distlock::guide::postgres`, \"sqlx 0.8 and other wrappers\"), and pass `Checked(tx)` to `commit` or `commit_done`",
+    note = "for sqlx 0.8, disable that feature, copy the `Checked` wrapper from the manual (`distlock::guide::postgres_transactions`, \"sqlx 0.8 and other wrappers\"), and pass `Checked(tx)` to `commit` or `commit_done`",
     note = "for a borrowed transaction of sqlx 0.8, replace `check` with the query `SELECT distlock.check($1)`, and bind `lock.ticket()`",
     note = "for deadpool-postgres, write `let client: &mut tokio_postgres::Client = &mut pooled;`, and pass `client.transaction().await?`",
     note = "for another driver, pass `lock.ticket()` to `distlock.check`, or `lock.done_ticket()` to `distlock.done`"

@@ -68,8 +68,8 @@ impl LockGuard {
     ///
     /// Like [`check`](Self::check), the SQL function rejects a transaction that began before a `once` around this call.
     ///
-    /// For `distlock.done`, use [`done_ticket`](Self::done_ticket). `distlock::guide::postgres` has the limits, and
-    /// code for several drivers.
+    /// For `distlock.done`, use [`done_ticket`](Self::done_ticket). `distlock::guide::postgres_transactions` has the
+    /// limits, and code for several drivers.
     ///
     /// # Examples
     /// ```no_run

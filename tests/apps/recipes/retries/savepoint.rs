@@ -1,4 +1,4 @@
-//! The deposit of `docs/postgres.md` that runs in a savepoint, for a caller that commits even after an error.
+//! The deposit of `docs/postgres-transactions.md` that runs in a savepoint, for a caller that commits even after an error.
 
 use distlock::{LockManager, with_manager};
 use sqlx::PgPool;

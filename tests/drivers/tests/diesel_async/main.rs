@@ -1,4 +1,4 @@
-//! The diesel-async code of `docs/postgres.md` loses its lease or times out in the middle of a transaction, and is
+//! The diesel-async code of `docs/postgres-transactions.md` loses its lease or times out in the middle of a transaction, and is
 //! called again.
 
 use std::time::Duration;
@@ -19,8 +19,8 @@ type Outcome = Result<(), Box<dyn std::error::Error + Send + Sync>>;
 fn the_page_has_the_code_that_is_tested() {
     let block = format!("```rust\n{}```\n", include_str!("recipe.rs"));
     assert!(
-        include_str!("../../../../docs/postgres.md").contains(&block),
-        "docs/postgres.md lacks:\n{block}"
+        include_str!("../../../../docs/postgres-transactions.md").contains(&block),
+        "docs/postgres-transactions.md lacks:\n{block}"
     );
 }
 

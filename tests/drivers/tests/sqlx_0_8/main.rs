@@ -11,7 +11,7 @@ include!("wrapper.rs");
 
 #[test]
 fn the_manual_shows_this_wrapper() {
-    assert!(include_str!("../../../../docs/postgres.md").contains(include_str!("wrapper.rs")));
+    assert!(include_str!("../../../../docs/postgres-transactions.md").contains(include_str!("wrapper.rs")));
 }
 
 async fn insert(db: &mut sqlx::PgConnection) -> Checked<'_> {
