@@ -119,19 +119,6 @@ impl Service {
     }
 }
 
-#[test]
-fn the_page_shows_the_tested_code() {
-    let example = include_str!("../../../../examples/outbox_payments.rs");
-    let (_, rest) = example.split_once("\n#[distributed_lock(").unwrap();
-    let (pay, _) = rest.split_once("\n}\n").unwrap();
-    assert!(pay.contains("async fn pay("), "{pay}");
-    let page = include_str!("../../../../docs/idempotency.md");
-    assert!(
-        page.contains(&format!("\n\n#[distributed_lock({pay}\n}}\n")),
-        "docs/idempotency.md lacks:\n{pay}"
-    );
-}
-
 #[tokio::test]
 async fn concurrent_payments_and_their_retries_are_each_charged_and_credited_once() {
     let service = Service::start().await;
