@@ -1,4 +1,4 @@
-//! The manual has an entry for each kind of error and for each log event.
+//! The manual has an entry for each variant of `LockError` and for each log event.
 
 use std::collections::BTreeSet;
 
@@ -7,8 +7,8 @@ use syn::{Item, Lit};
 
 use crate::{files, none, text};
 
-/// The pages with the kinds of errors and with the events.
-const PAGES: [&str; 3] = ["docs/using.md", "docs/troubleshooting.md", "docs/monitoring.md"];
+const ERRORS: &str = "docs/using.md";
+const EVENTS: &str = "docs/monitoring.md";
 
 const LEVELS: [&str; 5] = ["ERROR", "WARN", "INFO", "DEBUG", "TRACE"];
 
@@ -74,27 +74,24 @@ fn variants(name: &str) -> Vec<String> {
     found.variants.into_iter().map(|variant| variant.ident.to_string()).collect()
 }
 
-/// What a message does not say by itself stands in a heading or a row of a table that names the kind.
+/// The reasons of a loss and the kinds of store errors are only in their rustdoc.
 #[test]
-fn every_kind_of_error_has_an_entry() {
-    let pages = PAGES.map(text).concat();
-    let entries = pages.lines().filter(|line| line.starts_with('#') || line.starts_with("| "));
-    let entries: Vec<_> =
-        entries.filter_map(|line| line.trim_start_matches("| ").split(" | ").next()).collect();
-    let kinds = ["LockError", "LostReason", "StoreErrorKind"].into_iter().flat_map(variants);
-    let is_explained = |name: &String| entries.iter().any(|entry| entry.contains(&format!("`{name}`")));
-    none(
-        kinds.filter(|name| !is_explained(name)).map(|name| format!("{PAGES:?}: add an entry for `{name}`")),
-    );
+fn every_variant_of_lock_error_has_a_row() {
+    let page = text(ERRORS);
+    let cells: Vec<_> =
+        page.lines().filter_map(|line| line.strip_prefix("| ")?.split(" | ").next()).collect();
+    let has_row = |name: &String| cells.iter().any(|cell| cell.contains(&format!("`{name}`")));
+    let missing = variants("LockError").into_iter().filter(|name| !has_row(name));
+    none(missing.map(|name| format!("{ERRORS}: add a row for `{name}`")));
 }
 
 #[test]
 fn the_tables_of_events_are_those_of_the_source() {
-    let pages = PAGES.map(text).concat();
-    let rows = pages.lines().filter_map(|line| {
+    let page = text(EVENTS);
+    let rows = page.lines().filter_map(|line| {
         let (level, rest) = line.strip_prefix("| ")?.split_once(" | `")?;
         let text = rest.split(" |").next()?.trim_matches(['`', ' ']);
         LEVELS.contains(&level).then(|| format!("{level} {text}"))
     });
-    assert_eq!(events(), rows.collect(), "the source, and the tables of {PAGES:?}");
+    assert_eq!(events(), rows.collect(), "the source, and the tables of {EVENTS}");
 }

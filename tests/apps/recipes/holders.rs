@@ -1,4 +1,4 @@
-//! The code of `docs/monitoring.md` that inspects and force-unlocks keys, on each kind of store.
+//! The advice of `docs/monitoring.md` on inspecting and force-unlocking keys, on each kind of store.
 
 use std::time::Duration;
 
