@@ -56,3 +56,27 @@ fn every_foreign_type_in_the_public_interface_is_justified() {
             .map(|path| format!("tests/tidy/foreign-types.md: say why {path} is worth it")),
     );
 }
+
+/// The README and the index promise that these files are enough to write a complete service.
+#[test]
+fn the_short_path_has_at_most_80_kb_for_each_store() {
+    let common = [
+        "README.md",
+        "docs/tutorial.md",
+        "docs/using.md",
+        "docs/billing.md",
+        "examples/billing/src/main.rs",
+        "examples/billing/src/schema.sql",
+    ];
+    let common: usize = common.map(|file| text(file).len()).iter().sum();
+    for store in ["docs/redis.md", "docs/postgres.md", "docs/file.md"] {
+        let bytes = common + text(store).len();
+        assert!(bytes <= 80_000, "with {store}, the path has {bytes} bytes; move a rare case off the path");
+    }
+}
+
+#[test]
+fn the_manual_has_at_most_400_kb() {
+    let bytes = text(INDEX).len() + manual().values().map(String::len).sum::<usize>();
+    assert!(bytes <= 400_000, "docs/ has {bytes} bytes; remove what the rustdoc or an example already has");
+}
