@@ -19,8 +19,6 @@ use crate::provider::{Charge, Log, Provider};
 
 pub(crate) const BASIC: i64 = 1000;
 pub(crate) const PRO: i64 = 3000;
-/// The example's schema adds this customer. The tests put it on the free plan.
-const SAMPLE_CUSTOMER: i64 = 7;
 
 /// How long a test waits for a condition.
 pub(crate) const EVENTUALLY: Duration = Duration::from_secs(180);
@@ -42,14 +40,11 @@ impl Service {
         let db = PgPool::connect(&postgres.url()).await.unwrap();
         let http = Client::builder().no_proxy().timeout(Duration::from_secs(30)).build().unwrap();
         let provider = Provider::start().await;
-        let service = Self { provider, db, locks_url, postgres, directory: TempDir::new(), http };
-        service.subscribe([SAMPLE_CUSTOMER], 0).await;
-        service
+        Self { provider, db, locks_url, postgres, directory: TempDir::new(), http }
     }
 
     pub(crate) async fn subscribe(&self, customers: impl IntoIterator<Item = i64>, price: i64) {
-        let insert =
-            "INSERT INTO subscriptions SELECT unnest($1), $2 ON CONFLICT (customer) DO UPDATE SET price = $2";
+        let insert = "INSERT INTO subscriptions SELECT unnest($1), $2";
         query(insert).bind(Vec::from_iter(customers)).bind(price).execute(&self.db).await.unwrap();
     }
 
