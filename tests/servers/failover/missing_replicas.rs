@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use distlock::diagnosis::{CheckState, CheckSubject};
+use futures_util::future::{join_all, try_join_all};
 use test_support::{Proxy, RedisServer, eventually, in_time};
-use tokio::{io::AsyncWriteExt, net::TcpStream};
+use tokio::{io::AsyncWriteExt, net::TcpStream, runtime::Runtime, task::spawn_blocking, time::sleep};
 
 use super::{SOON, connect, connect_with_default_wait, replicated, works};
 use crate::long_timeouts;
@@ -20,6 +21,25 @@ async fn a_replica_that_dies_or_hangs_fails_no_call() {
         renewed.unwrap();
         works(&connect(primary.url()).await, "k").await;
     }
+}
+
+/// If each process only missed the replica once it had the key, their pauses of 3 s would add up to more than the `wait`.
+#[tokio::test]
+async fn processes_that_wait_for_one_key_share_one_pause() {
+    let (primary, mut replica) = replicated().await;
+    let processes = join_all((0..16).map(|_| connect(primary.url()))).await;
+    // The list of replicas is read again after a second. Another runtime does that first, which must not end the search.
+    sleep(Duration::from_secs(1)).await;
+    let others = processes.clone();
+    let lock_once = move || {
+        let calls =
+            others.iter().enumerate().map(|(at, locks)| locks.lock(format!("other:{at}")).run(async {}));
+        Runtime::new().unwrap().block_on(try_join_all(calls))
+    };
+    spawn_blocking(lock_once).await.unwrap().unwrap();
+
+    replica.stop();
+    try_join_all(processes.iter().map(|locks| locks.lock("k").wait(SOON).run(async {}))).await.unwrap();
 }
 
 #[tokio::test]
