@@ -42,6 +42,29 @@ async fn locks_work_while_a_sentinel_is_down_and_the_failovers_leader_waits_for_
 }
 
 #[tokio::test]
+async fn a_failovers_leader_that_gets_no_pong_does_not_vouch_for_the_new_primary() {
+    let mut watched = watched().await;
+    watched.sentinels[2].stop();
+    // With a separate user, the leader can lose its pongs but keep its connection, as it does in a silent partition.
+    watched.servers[1].command::<()>(&["ACL", "SETUSER", "leader", "on", "nopass", "&*", "+@all"]).await;
+    let login = ["SENTINEL", "SET", Watched::SERVICE, "auth-user", "leader", "auth-pass", "any"];
+    watched.sentinels[0].command::<()>(&login).await;
+    watched.servers[1].command::<()>(&["CLIENT", "KILL", "TYPE", "normal"]).await;
+    begin_long_failover(&mut watched).await;
+
+    watched.servers[1].command::<()>(&["ACL", "SETUSER", "leader", "-ping"]).await;
+    eventually(SOON, async || {
+        let replicas: Vec<HashMap<String, String>> =
+            watched.sentinels[0].command(&["SENTINEL", "REPLICAS", Watched::SERVICE]).await;
+        let promoted = replicas.iter().find(|replica| replica["flags"].contains("promoted")).unwrap();
+        promoted["flags"] == "slave,promoted" && promoted["last-ok-ping-reply"].parse::<u64>().unwrap() > 2000
+    })
+    .await;
+    let error = connect_with_default_wait(&watched.url()).await.lock("k").acquire().await.unwrap_err();
+    assert_fails(&error, StoreErrorKind::NotReplicated, "of the 3 sentinels");
+}
+
+#[tokio::test]
 async fn a_user_without_sentinel_replicas_only_lacks_the_vote_of_the_failovers_leader() {
     let mut watched = watched().await;
     let rule =

@@ -2,11 +2,11 @@
 
 use std::{collections::HashMap, time::Duration};
 
-use distlock::{LockManager, StoreErrorKind};
-use test_support::{RedisCluster, RedisServer, Watched, eventually};
+use distlock::{LockError, LockManager, StoreErrorKind};
+use test_support::{DelayingProxy, Delays, RedisCluster, RedisServer, Watched, eventually};
 use tokio::{task::spawn_blocking, time::sleep};
 
-use super::{SOON, assert_fails, connect, connect_with_default_wait, works};
+use super::{HOUR, SOON, assert_fails, connect, connect_with_default_wait, works};
 use crate::long_timeouts;
 
 /// Returns servers whose sentinels keep naming the primary, whatever happens to it.
@@ -49,6 +49,35 @@ async fn a_primary_that_is_cut_off_grants_nothing_although_the_sentinels_name_it
     assert_no_grants(&locks, &watched.url(), &watched.servers[0], "k", "of the 3 sentinels").await;
     watched.join_again();
     locks.lock("k").wait(SOON).run(async {}).await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "needs Redis 7; older servers cannot be cut off"]
+async fn work_is_not_repeated_if_its_caller_times_out_and_a_replica_without_its_record_is_promoted() {
+    let watched = watched().await;
+    let has_record =
+        async |server: &RedisServer| server.keys().await.iter().any(|key| key.contains("job\u{1f}d"));
+    let job = |locks: &LockManager| locks.lock("job").once(HOUR).wait(SOON);
+    let first = connect(watched.url()).await;
+    let work = async {
+        watched.cut_off(0);
+        Ok::<_, LockError>(())
+    };
+    // As a timeout would, this drops the call while its record is only on the primary.
+    tokio::select! {
+        result = job(&first).run_once(work) => panic!("no replica has the record: {result:?}"),
+        () = eventually(SOON, || has_record(&watched.servers[0])) => {}
+    }
+    assert!(!has_record(&watched.servers[1]).await && !has_record(&watched.servers[2]).await);
+
+    for sentinel in &watched.sentinels {
+        sentinel
+            .command::<()>(&["SENTINEL", "SET", Watched::SERVICE, "down-after-milliseconds", "1000"])
+            .await;
+    }
+    watched.replaced(0).await;
+    let retry = job(&connect(watched.url()).await).run_once(async { Ok::<_, LockError>(()) }).await;
+    assert!(matches!(retry, Err(LockError::AlreadyDone { .. })), "{retry:?}");
 }
 
 #[tokio::test]
@@ -187,6 +216,41 @@ async fn neither_does_a_process_that_was_idle_while_the_promoted_replica_finishe
     sleep(Duration::from_secs(2)).await;
     promote_unnoticed(&watched).await;
     let error = locks.lock("k").acquire().await.unwrap_err();
+    assert_fails(&error, StoreErrorKind::NotReplicated, "the sentinels report a failover");
+}
+
+/// Runs `call` on a clock that is four times slower, so that a busy host adds little to a planned delay.
+async fn in_slow_motion<F: Future>(call: F) -> F::Output {
+    tokio::time::pause();
+    let clock = async {
+        loop {
+            // A paused clock does not advance by itself while a blocking task runs.
+            spawn_blocking(|| std::thread::sleep(Duration::from_millis(20))).await.unwrap();
+            tokio::time::advance(Duration::from_millis(5)).await;
+        }
+    };
+    let output = tokio::select! {
+        output = call => output,
+        never = clock => never,
+    };
+    tokio::time::resume();
+    output
+}
+
+#[tokio::test]
+async fn a_failovers_leader_is_heard_although_it_replies_after_the_other_sentinels() {
+    let watched = watched().await;
+    let leader = &watched.sentinels[0];
+    leader.command::<()>(&["SENTINEL", "SET", Watched::SERVICE, "failover-timeout", "600000"]).await;
+    let delays = Delays { connect: Duration::from_millis(300), ..Delays::default() };
+    let late = DelayingProxy::to(leader.port(), delays).await;
+    let url = watched.url().replace(&format!(":{},", leader.port()), &format!(":{},", late.port()));
+    promote_unnoticed(&watched).await;
+
+    // The call waits for the replicas for half of its TTL.
+    let builder = long_timeouts::builder().url(url).response_timeout(Duration::from_secs(2));
+    let locks = builder.ttl(Duration::from_secs(4)).build().unwrap();
+    let error = in_slow_motion(locks.lock("k").acquire()).await.unwrap_err();
     assert_fails(&error, StoreErrorKind::NotReplicated, "the sentinels report a failover");
 }
 

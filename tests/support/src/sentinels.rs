@@ -227,6 +227,11 @@ impl Watched {
         }
     }
 
+    /// Returns the gate through which a server is reached.
+    pub fn gate(&self, server: usize) -> &Gate {
+        &self.gates[server]
+    }
+
     /// Cuts a server off from its clients.
     pub fn cut_off_from_clients(&self, server: usize) {
         self.gates[server].close_to([Gate::CLIENTS]);
