@@ -51,3 +51,26 @@ async fn once_without_a_choice() -> Result<(), LockError> {
 async fn once_below_without_a_choice() -> Result<(), LockError> {
     Ok(())
 }
+
+/// Stands in for tonic, which only a feature adds.
+mod tonic {
+    pub struct Request<T>(pub T);
+    pub struct Streaming<T>(pub T);
+}
+
+#[distributed_lock(key = "import", detach)]
+async fn upload(rows: tonic::Request<tonic::Streaming<u64>>) -> Result<(), LockError> {
+    Ok(())
+}
+
+#[distributed_lock(key = "import", detach = false)]
+async fn upload_that_is_not_detached(rows: tonic::Streaming<u64>) -> Result<(), LockError> {
+    Ok(())
+}
+
+struct Streaming;
+
+#[distributed_lock(key = "player", detach)]
+async fn not_an_upload(state: Option<Streaming>) -> Result<(), LockError> {
+    Ok(())
+}
