@@ -75,7 +75,7 @@ impl Orders for Shop {
     }
 }
 
-struct NotifyOnDrop(Arc<Notify>);
+pub(crate) struct NotifyOnDrop(pub(crate) Arc<Notify>);
 
 impl Drop for NotifyOnDrop {
     fn drop(&mut self) {

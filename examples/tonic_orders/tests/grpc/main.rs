@@ -14,6 +14,7 @@ use tonic::{Code, Status, transport::Channel};
 use tonic_types::StatusExt;
 
 mod disconnects;
+mod frames;
 mod layer;
 mod uploads;
 
