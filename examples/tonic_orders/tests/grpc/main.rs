@@ -16,6 +16,7 @@ use tonic_types::StatusExt;
 mod disconnects;
 mod frames;
 mod layer;
+mod retries;
 mod uploads;
 
 #[path = "../../src/proto.rs"]

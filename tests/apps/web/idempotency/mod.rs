@@ -1,5 +1,5 @@
-//! `IdempotencyLayer`. The tests in `requests`, `content`, `responses`, `grpc`, `endings` and `limits` call a
-//! router directly, with a paused clock. Those in `over_http` and `processes` use real HTTP and Redis.
+//! `IdempotencyLayer`. The tests in `requests`, `content`, `responses`, `grpc`, `protobuf`, `endings` and `limits`
+//! call a router directly, with a paused clock. Those in `over_http` and `processes` use real HTTP and Redis.
 
 use std::{
     convert::Infallible,
@@ -30,6 +30,7 @@ mod grpc;
 mod limits;
 mod over_http;
 mod processes;
+mod protobuf;
 mod requests;
 mod responses;
 
