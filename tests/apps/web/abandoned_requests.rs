@@ -13,9 +13,10 @@ use std::{
 use actix_web::{HttpServer, dev::Service, web};
 use axum::{
     BoxError, Router,
+    body::to_bytes,
     error_handling::HandleErrorLayer,
-    extract::{Path, State},
-    http::StatusCode,
+    extract::{Path, Request, State},
+    http::{Method, StatusCode},
     middleware::{Next, from_fn_with_state},
     routing::post,
 };
@@ -23,7 +24,7 @@ use distlock::{DetachLayer, LockError, LockManager, distributed_lock};
 use futures_util::future::join_all;
 use test_support::{RedisServer, eventually, in_time};
 use tokio::{
-    io::AsyncWriteExt,
+    io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
     sync::Semaphore,
     task::JoinSet,
@@ -104,6 +105,15 @@ impl Shop {
         self.locked(id + 1).await
     }
 
+    /// Reads its body under the lock.
+    #[distributed_lock(key = "import", locks = self.locks)]
+    async fn import(&self, request: Request) -> Result<(), LockError> {
+        if self.queries.count(to_bytes(request.into_body(), usize::MAX)).await.is_ok() {
+            self.written.fetch_add(1, SeqCst);
+        }
+        Ok(())
+    }
+
     async fn handle(self: Arc<Self>, (route, id): (String, usize)) -> Result<&'static str, LockError> {
         match route.as_str() {
             "unlocked" => self.write().await,
@@ -153,7 +163,9 @@ impl Server {
         let count = async |State(shop): State<Arc<Shop>>, request, next: Next| {
             shop.requests.count(next.run(request)).await
         };
-        let router = Router::new().route("/{route}/{id}", post(handle)).with_state(Arc::clone(&server.shop));
+        let import = async |State(shop): State<Arc<Shop>>, request: Request| shop.import(request).await;
+        let router = Router::new().route("/{route}/{id}", post(handle)).route("/import", post(import));
+        let router = router.with_state(Arc::clone(&server.shop));
         let router = add_layers(router, locks).layer(from_fn_with_state(Arc::clone(&server.shop), count));
         tokio::spawn(async move { axum::serve(listener, router).await });
         server
@@ -198,6 +210,14 @@ impl Server {
         join_all((0..count).map(send)).await
     }
 
+    /// Announces a body of `length` bytes, and only sends its start.
+    async fn begin_import(&self, length: usize) -> TcpStream {
+        let mut client = TcpStream::connect(self.address).await.unwrap();
+        let request = format!("POST /import HTTP/1.1\r\nhost: shop\r\ncontent-length: {length}\r\n\r\nrow 1");
+        client.write_all(request.as_bytes()).await.unwrap();
+        client
+    }
+
     /// Sends `count` requests, and disconnects their clients once `queries` queries are waiting for the pool.
     async fn abandon(&self, route: &str, count: usize, queries: usize) {
         let clients = self.send(route, count).await;
@@ -232,6 +252,43 @@ async fn the_recipe_counts_abandoned_requests_and_rejects_the_excess() {
     }
     assert_eq!(server.shop.writes_after_stall().await, 100);
     assert_eq!(server.status_of("locked", 100).await, 200);
+}
+
+#[tokio::test]
+async fn at_its_limit_the_recipe_still_serves_health_checks_and_cors() {
+    let server = Server::axum(LockManager::in_memory(), with_recipe).await;
+    server.abandon("locked", 100, 100).await;
+    for (method, path, status) in [
+        (Method::GET, "health", 200),
+        (Method::OPTIONS, "locked/100", 200),
+        (Method::POST, "locked/100", 503),
+    ] {
+        let request = server.client.request(method, format!("http://{}/{path}", server.address));
+        let response = in_time(SOON, request.header("origin", "https://shop.example").send()).await.unwrap();
+        assert_eq!(response.status(), status, "{path}");
+        assert_eq!(response.headers()["access-control-allow-origin"], "*", "{path}");
+    }
+}
+
+#[tokio::test]
+async fn the_recipe_limits_the_size_of_a_body() {
+    let server = Server::axum(LockManager::in_memory(), with_recipe).await;
+    let mut client = server.begin_import((2 << 20) + 1).await;
+    let mut status_line = [0; 12];
+    in_time(SOON, client.read_exact(&mut status_line)).await.unwrap();
+    assert_eq!(&status_line, b"HTTP/1.1 413");
+}
+
+#[tokio::test]
+async fn the_recipe_frees_the_key_of_a_client_that_goes_silent_in_the_middle_of_its_body() {
+    let server = Server::axum(LockManager::in_memory(), with_recipe).await;
+    let _silent = server.begin_import(100).await;
+    server.shop.queries.reaches(1).await;
+    time::pause();
+    time::advance(Duration::from_secs(10)).await;
+    time::resume();
+    server.shop.locks.lock("import").wait(SOON).run(async {}).await.unwrap();
+    assert_eq!(server.shop.written.load(SeqCst), 0);
 }
 
 #[tokio::test]

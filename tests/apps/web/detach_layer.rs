@@ -29,7 +29,7 @@ mod recipe {
     include!("../recipes/short/detach_layer.rs");
 
     pub(in super::super) fn with_recipe(router: Router, locks: LockManager) -> Router {
-        detach(router, locks)
+        detach(router, locks, CorsLayer::permissive())
     }
 }
 
