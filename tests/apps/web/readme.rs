@@ -134,7 +134,7 @@ async fn redis_receives_the_two_commands_shown() {
     let program = Program::start(server.url_with_long_timeouts()).await;
     let sent_at = Instant::now();
     let sent = commands_of_a_request(&server, &program).await;
-    // As `docs/redis.md` says, a longer hold gets another release script. A busy host can cause that.
+    // As `DESIGN.md` says, a longer hold gets another release script. A busy host can cause that.
     let may_be_long_hold = sent_at.elapsed() > Duration::from_secs(1);
 
     let token = sent[0].split('"').nth(5).unwrap();
@@ -143,7 +143,7 @@ async fn redis_receives_the_two_commands_shown() {
     let sent = sent.iter().map(|command| {
         let command = command.replace(token, "<random token>").replace('"', "");
         let command = command.replace(&script.replace('\n', "\\n"), "<release.lua>");
-        // As `docs/redis.md` says, newer servers get their own compare-and-delete command in place of the script.
+        // As `DESIGN.md` says, newer servers get their own compare-and-delete command in place of the script.
         let built_in = ["DELIFEQ lock:order:42 <random token>", "DELEX lock:order:42 IFEQ <random token>"];
         if built_in.contains(&&*command) || (may_be_long_hold && command.starts_with("EVAL ")) {
             "EVAL <release.lua> 1 lock:order:42 <random token>".to_owned()
