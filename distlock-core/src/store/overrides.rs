@@ -52,7 +52,7 @@ impl Accepts {
     /// Rejects builder settings that the store would silently ignore.
     pub(crate) fn check(self, settings: &Settings, overrides: &Overrides) -> Result<(), String> {
         let one_server = "a single server or Sentinel, such as `redis://host`";
-        let server = "a URL or a client, not an existing connection or a custom store";
+        let server = "a URL or a client, not a custom store";
         for (name, is_set, is_used, place) in [
             ("failover_delay", settings.has_failover_delay(), self.failover_delay, one_server),
             (

@@ -29,18 +29,6 @@ async fn wait(server: &RedisServer, locks: &LockManager) {
 }
 
 #[test]
-fn a_supplied_connection_is_not_reported_as_lacking_resp3() {
-    let (recorder, _guard) = Recorder::start();
-    let server = RedisServer::start();
-    run(async {
-        let (client, config) = (redis::Client::open(server.url()).unwrap(), long_timeouts::config());
-        let connection = client.get_multiplexed_async_connection_with_config(&config).await.unwrap();
-        wait(&server, &long_timeouts::builder().connection(connection).connect().await.unwrap()).await;
-    });
-    assert!(!recorder.has(NO_RESP3));
-}
-
-#[test]
 fn a_permission_that_is_granted_after_connect_is_reported_as_the_end_of_polling() {
     let (recorder, _guard) = Recorder::start();
     let server = RedisServer::start();

@@ -213,17 +213,3 @@ async fn a_call_that_reads_first_costs_two_connections_to_an_undetected_replica(
     }
     assert_eq!(deployment.balancer.accepted(), 40);
 }
-
-#[tokio::test]
-async fn a_command_on_a_supplied_connection_is_not_resent() {
-    let server = RedisServer::start();
-    let client = redis::Client::open(server.url()).unwrap();
-    let connection =
-        client.get_multiplexed_async_connection_with_config(&long_timeouts::config()).await.unwrap();
-    let locks = LockManager::builder().connection(connection).connect().await.unwrap();
-    works(&locks).await;
-    server.demote().await;
-    assert_eq!(fault(&locks).await, StoreErrorKind::ReadOnly);
-    let errors: String = server.command(&["INFO", "errorstats"]).await;
-    assert!(errors.lines().any(|line| line == "errorstat_READONLY:count=1"), "{errors}");
-}

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use distlock::{LockError, LockManager, StoreErrorKind};
-use test_support::{RedisServer, eventually, in_time};
+use test_support::{RedisServer, RewritingProxy, Words, eventually, in_time};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -173,6 +173,27 @@ async fn a_replica_without_the_key_does_not_count_as_a_lost_lease() {
         let LockError::Store { source, .. } = &error else { panic!("{error}") };
         assert_eq!(source.kind(), StoreErrorKind::ReadOnly, "{error}");
     }
+}
+
+/// A cluster's replica on Valkey 9.1 rejects a script's write with "non local key". The proxy imitates that reply.
+#[tokio::test]
+async fn a_renewal_that_reaches_a_replica_of_a_cluster_does_not_lose_the_lease() {
+    let server = RedisServer::start();
+    let rewrite = |mut words: Words| {
+        if words[0] == b"EVAL" {
+            let rejection = "{err = 'ERR Script attempted to access a non local key in a cluster node'}";
+            let script = String::from_utf8_lossy(&words[1]);
+            words[1] = script.replace("redis.pcall('ZREM', KEYS[LOCK], '')", rejection).into_bytes();
+        }
+        words
+    };
+    let proxy = RewritingProxy::to(server.port(), rewrite).await;
+    let locks = long_timeouts::connect(proxy.url()).await.unwrap();
+    let guard = locks.lock("k").ttl(Duration::from_secs(3600)).acquire().await.unwrap();
+    server.command::<u8>(&["DEL", "lock:k"]).await;
+    let error = guard.renew().await.unwrap_err();
+    assert!(matches!(&error, LockError::Store { source, .. } if source.is_transient()), "{error}");
+    assert!(guard.is_held());
 }
 
 /// Starts a server that gives the same answer to every command. A real Redis cannot be made to give these

@@ -1,4 +1,4 @@
-//! A manager's first check rejects a server or a connection that cannot keep a lock, unless the user accepts the risk.
+//! A manager's first check rejects a server that cannot keep a lock, unless the user accepts the risk.
 
 use std::time::Duration;
 
@@ -7,13 +7,8 @@ use distlock::{
     diagnosis::CheckState,
     store::{ClusterStore, RedisStore},
 };
-use redis::{
-    Client,
-    ProtocolVersion::{RESP2, RESP3},
-    aio::MultiplexedConnection,
-    cluster::ClusterClient,
-};
-use test_support::{RedisCluster, RedisServer, RewritingProxy, Watched, Words, eventually};
+use redis::Client;
+use test_support::{RedisServer, RewritingProxy, Watched, Words, eventually};
 use tokio::task::spawn_blocking;
 use tracing::subscriber::set_default;
 
@@ -32,11 +27,6 @@ fn builder(url: &str) -> LockManagerBuilder {
 fn redlock_url(ports: impl IntoIterator<Item = u16>) -> String {
     let hosts: Vec<_> = ports.into_iter().map(|port| format!("127.0.0.1:{port}")).collect();
     format!("redlock://{}", hosts.join(","))
-}
-
-async fn supplied_connection(url: &str) -> MultiplexedConnection {
-    let client = Client::open(url).unwrap();
-    client.get_multiplexed_async_connection_with_config(&long_timeouts::config()).await.unwrap()
 }
 
 async fn start_evicting(server: &RedisServer) {
@@ -214,16 +204,12 @@ async fn a_lazy_manager_checks_until_the_server_is_up_and_fixed() {
 }
 
 #[tokio::test]
-async fn a_client_a_connection_or_a_store_that_the_user_supplies_is_checked_too() {
+async fn a_client_or_a_store_that_the_user_supplies_is_checked_too() {
     let server = RedisServer::start_with(&EVICTING);
-    let (client, connection) =
-        (Client::open(server.url()).unwrap(), supplied_connection(&server.url()).await);
+    let client = Client::open(server.url()).unwrap();
     let with_client = || long_timeouts::builder().client(client.clone());
-    let with_connection = || LockManager::builder().connection(connection.clone());
-    for builder in [&with_client as &dyn Fn() -> LockManagerBuilder, &with_connection] {
-        assert_rejected(builder, EVICTION_REMEDY, "eviction").await;
-        works(&builder().accept_risk(Risk::Eviction).connect().await.unwrap()).await;
-    }
+    assert_rejected(with_client, EVICTION_REMEDY, "eviction").await;
+    works(&with_client().accept_risk(Risk::Eviction).connect().await.unwrap()).await;
 
     let url = server.url_with_long_timeouts();
     let with_store = |url: &str| LockManager::builder().store(RedisStore::open(url).unwrap());
@@ -259,7 +245,7 @@ async fn each_risk_is_accepted_separately() {
 fn every_store_takes_the_names_of_risks_and_no_others() {
     for url in ["redis://127.0.0.1/", "postgres://app@127.0.0.1/shop", "file:locks", "memory://"] {
         let build = |names| LockManager::builder().url(format!("{url}?accept_risk={names}")).build();
-        build("eviction,cluster_connection,private_tmp").unwrap();
+        build("eviction,active_active,private_tmp").unwrap();
         for names in ["", "all", "true", "evict", "eviction,"] {
             let error = build(names).expect_err(names).to_string();
             assert!(error.contains("`accept_risk`: expected one or more of `eviction`"), "{url}: {error}");
@@ -315,37 +301,12 @@ async fn a_running_service_uses_an_evicting_redlock_node_that_was_down_at_its_st
     assert!(warnings.iter().any(|warning| warning.contains(EVICTION_REMEDY)), "{warnings:?}");
 }
 
-async fn cluster_with_user_of_the_manual() -> RedisCluster {
+#[tokio::test]
+async fn a_cluster_that_hides_its_settings_is_not_rejected() {
     let cluster = spawn_blocking(start_stable).await.unwrap();
     for server in cluster.servers() {
         add_user_of_the_manual(server).await;
         server.command::<()>(&["ACL", "SETUSER", "locks", "+cluster|slots", "+asking", "-info"]).await;
     }
-    cluster
-}
-
-#[tokio::test]
-async fn a_supplied_cluster_connection_is_rejected_even_without_info() {
-    let cluster = cluster_with_user_of_the_manual().await;
-    for login in ["://", "://locks:secret@"] {
-        for protocol in [RESP2, RESP3] {
-            let urls = cluster.urls().into_iter().map(|url| url.replace("://", login));
-            let client = ClusterClient::builder(urls).connection_timeout(SOON).response_timeout(SOON);
-            let connection =
-                client.use_protocol(protocol).build().unwrap().get_async_connection().await.unwrap();
-            let builder = || LockManager::builder().connection(connection.clone());
-            assert_rejected(builder, "use a `redis-cluster://` URL", "cluster_connection").await;
-            works(&builder().accept_risk(Risk::ClusterConnection).connect().await.unwrap()).await;
-        }
-        works(&builder(&cluster.url().replace("://", login)).connect().await.unwrap()).await;
-    }
-}
-
-/// Envoy always reports the mode `cluster`, and other proxies forward the mode of the cluster behind them.
-#[tokio::test]
-async fn a_supplied_connection_to_a_proxy_in_front_of_a_cluster_is_not_rejected() {
-    let server = RedisServer::start();
-    let proxy = with_edited_info(&server, "_mode:standalone", "_mode:cluster").await;
-    let connection = supplied_connection(&proxy.url()).await;
-    works(&LockManager::builder().connection(connection).connect().await.unwrap()).await;
+    works(&builder(&cluster.url().replace("://", "://locks:secret@")).connect().await.unwrap()).await;
 }

@@ -1,8 +1,8 @@
 //! Every parameter of a URL works, or is refused with the scheme that it is not supported with.
 
-use std::{fs, time::Duration};
+use std::time::Duration;
 
-use distlock::{LockError, LockManager};
+use distlock::{LockError, LockManager, store::RedisStore};
 use test_support::RedisServer;
 
 use super::{
@@ -61,11 +61,14 @@ const TLS: &[&str] = &["rediss", "valkeys", "redlocks"];
 const DATABASES: &[&str] = &["redis://", "rediss://", "valkey", "unix", "redlock", "sentinel"];
 
 #[test]
-fn the_manual_has_every_parameter() {
-    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/redis.md")).unwrap();
-    let (_, table) = page.split_once("| parameter | value | for |").unwrap();
-    let rows = table.lines().skip(2).take_while(|line| line.starts_with('|'));
+fn the_reference_has_every_parameter() {
+    let source = include_str!("../../../distlock-core/src/manager/builder.rs");
+    let rows = ["| Setting | Applies to |", "| Parameter | Meaning |"].into_iter().flat_map(|heading| {
+        let (_, table) = source.split_once(heading).expect(heading);
+        table.lines().skip(2).take_while(|line| line.contains('|'))
+    });
     let mut told: Vec<_> = rows
+        .filter(|row| !row.ends_with("| PostgreSQL |"))
         .flat_map(|row| row.split('|').nth(1).unwrap().split(','))
         .map(|name| name.trim().trim_matches('`').to_owned())
         .collect();
@@ -126,16 +129,11 @@ fn each_setting_of_a_url_is_the_builders_setting_of_the_same_name() {
     LockManager::builder().url("redis://h?ttl=3600").ttl(hour).build().unwrap();
 }
 
-#[tokio::test]
-async fn a_setting_of_one_server_is_refused_where_it_would_be_ignored() {
-    let server = RedisServer::start();
-    let connection = redis::Client::open(server.url()).unwrap();
-    let connection =
-        connection.get_multiplexed_async_connection_with_config(&long_timeouts::config()).await.unwrap();
+#[test]
+fn a_setting_of_one_server_is_refused_where_it_would_be_ignored() {
     let stores = || {
-        let of_urls = ["redlock://a,b,c", "memory://"];
-        let of_urls = of_urls.map(|url| LockManager::builder().url(url));
-        of_urls.into_iter().chain([LockManager::builder().connection(connection.clone())])
+        let of_urls = ["redlock://a,b,c", "memory://"].map(|url| LockManager::builder().url(url));
+        of_urls.into_iter().chain([LockManager::builder().store(RedisStore::open("redis://h").unwrap())])
     };
     for builder in stores() {
         let error = builder.replicas(1).build().unwrap_err().to_string();
@@ -150,7 +148,7 @@ async fn a_setting_of_one_server_is_refused_where_it_would_be_ignored() {
     for builder in stores() {
         builder.replicas(0).failover_delay(Duration::ZERO).build().unwrap();
     }
-    let client = redis::Client::open(server.url()).unwrap();
+    let client = redis::Client::open("redis://h").unwrap();
     LockManager::builder().client(client).replicas(1).build().unwrap();
 }
 
