@@ -1,4 +1,4 @@
-//! Completion records on a cluster that denies scripts, or loses a primary.
+//! Completion records on a cluster that denies scripts, moves a slot, or loses a primary.
 
 use distlock::LockError;
 use test_support::in_time;
@@ -32,4 +32,19 @@ async fn a_job_that_finishes_while_its_primary_is_down_is_recorded_after_the_fai
     in_time(MINUTE, completed).await.unwrap().unwrap();
     cluster.replaced(PRIMARY).await;
     assert_already_done(&connect(&cluster).await.lock(&name).once(HOUR).acquire_once().await);
+}
+
+#[tokio::test]
+async fn a_job_is_recorded_after_its_slot_has_moved() {
+    let cluster = own().await;
+    let locks = connect(&cluster).await;
+    let job = locks.lock("job").once(HOUR).ttl(HOUR).acquire_once().await.unwrap();
+    let slot = cluster.slot_of("lock:job").await;
+    let from = cluster.first_owner_of(slot);
+    let to = (from + 1) % 3;
+    cluster.begin_move(slot, from, to).await;
+    cluster.move_keys(slot, from, to).await;
+    cluster.end_move(slot, to).await;
+    in_time(MINUTE, job.complete()).await.unwrap();
+    assert_already_done(&connect(&cluster).await.lock("job").once(HOUR).acquire_once().await);
 }
