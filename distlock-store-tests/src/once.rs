@@ -1,8 +1,8 @@
-//! Checks completion records (`mark_done`, `done` and `forget`).
+//! Checks completion records (`mark_done`, `mark_done_late`, `done` and `forget`).
 
 use std::time::Duration;
 
-use distlock_core::{Done, Holder, HolderId, HolderKind, Store};
+use distlock_core::{Acquired, Done, Holder, HolderId, HolderKind, Store};
 use tokio::time::sleep;
 
 use crate::{
@@ -19,6 +19,9 @@ const DELETES: &str =
 const FORGETS: &str = "Deletes the key's completion record if the record has this id, and leaves the key's \
     lease alone.";
 const KEEPS: &str = "Returns `false` and changes nothing if there is no record with this id.";
+const LATE: &str = "Stores a completion record whoever holds the key, and changes no lease.";
+const FIRST: &str = "Returns `false` and changes nothing if the key has another owner's record.";
+const RESENT: &str = "If it has this owner's record, returns `true` once that record is durable.";
 
 pub(crate) async fn check(store: &dyn Store) {
     let keys = Keys::new();
@@ -26,6 +29,23 @@ pub(crate) async fn check(store: &dyn Store) {
     a_completion_record_expires(store, &keys).await;
     break_lock_deletes_a_completion_record(store, &keys).await;
     forget_deletes_only_the_given_record(store, &keys).await;
+    if has_late_records(store, &keys).await {
+        a_late_record_needs_no_lease(store, &keys).await;
+        a_late_record_only_replaces_an_expired_one(store, &keys).await;
+    }
+}
+
+/// The manager stores no late record for a grant of PostgreSQL, whose work may have been lost together with its lease.
+async fn has_late_records(store: &dyn Store, keys: &Keys) -> bool {
+    let owner = Owner::new(store, &keys.key("kind of grant"));
+    let acquired = owner.acquire(TTL).await;
+    owner.assert_release().await;
+    !matches!(acquired, Acquired::Granted { grant: Some(_), .. })
+}
+
+async fn mark_late(owner: &Owner<'_>, lasts: Duration, result: &str) -> bool {
+    let mark = owner.store.mark_done_late(&owner.key, &owner.token, TTL, lasts, result);
+    complete("mark_done_late", mark).await
 }
 
 async fn mark(owner: &Owner<'_>, lasts: Duration, result: &str) -> bool {
@@ -41,6 +61,16 @@ fn id_of_work(owner: &Owner<'_>) -> Option<HolderId> {
     Done::new(Holder::new(owner.key.name(), &owner.token), None, String::new()).holder.id()
 }
 
+/// Asserts that the key has this owner's record, which was stored for twice the TTL.
+async fn assert_recorded(owner: &Owner<'_>, result: &str, sentence: &str) {
+    let seen = done(owner).await;
+    let is_recorded = |done: &Done| {
+        let rest = done.holder.remaining.is_some_and(|rest| rest > TTL && rest <= 2 * TTL);
+        rest && done.result == result && done.holder.id() == id_of_work(owner)
+    };
+    claim(seen.as_ref().is_some_and(is_recorded), sentence, &seen);
+}
+
 async fn the_holder_records_completion(store: &dyn Store, keys: &Keys) {
     let key = keys.key("done");
     let (owner, other) = (Owner::new(store, &key), Owner::new(store, &key));
@@ -54,12 +84,7 @@ async fn the_holder_records_completion(store: &dyn Store, keys: &Keys) {
     }
     let remaining = owner.remaining().await;
     claim(remaining > TTL / 2, RECORDS, remaining);
-    let seen = done(&other).await;
-    let is_recorded = |done: &Done| {
-        let rest = done.holder.remaining.is_some_and(|rest| rest > TTL && rest <= 2 * TTL);
-        rest && done.result == result && done.holder.id() == id_of_work(&owner)
-    };
-    claim(seen.as_ref().is_some_and(is_recorded), RECORDS, &seen);
+    assert_recorded(&owner, result, RECORDS).await;
     owner.assert_release().await;
     other.take(TTL).await;
     other.assert_release().await;
@@ -115,4 +140,39 @@ async fn forget_deletes_only_the_given_record(store: &dyn Store, keys: &Keys) {
     claim(mark(&second, TTL, "").await, FORGETS, "the holder has lost its lease");
     claim(!forget().await && done(&second).await.is_some(), KEEPS, "a newer record was deleted");
     second.assert_release().await;
+}
+
+async fn a_late_record_needs_no_lease(store: &dyn Store, keys: &Keys) {
+    let result = "{\"a\": 1}\n\u{e9}";
+    for situation in ["late, free", "late, own lease", "late, other lease"] {
+        let key = keys.key(situation);
+        let owner = Owner::new(store, &key);
+        let holder = if situation == "late, own lease" { owner.clone() } else { Owner::new(store, &key) };
+        let is_held = situation != "late, free";
+        if is_held {
+            holder.take(TTL / 2).await;
+        }
+        claim(mark_late(&owner, 2 * TTL, result).await, LATE, "returned false");
+        claim(mark_late(&owner, 2 * TTL, result).await, RESENT, "returned false");
+        assert_recorded(&owner, result, LATE).await;
+        if !is_held {
+            holder.take(TTL / 2).await;
+        }
+        let remaining = holder.remaining().await;
+        claim(remaining <= TTL / 2, LATE, remaining);
+        // The holder may be repeating the work, and its caller must get the result that later calls get.
+        claim(mark(&holder, 2 * TTL, "newer").await, RECORDS, "returned false after a late record");
+        assert_recorded(&holder, "newer", RECORDS).await;
+        holder.assert_release().await;
+    }
+}
+
+async fn a_late_record_only_replaces_an_expired_one(store: &dyn Store, keys: &Keys) {
+    let (key, lasts) = (keys.key("late twice"), Duration::from_millis(30));
+    let [first, second, third] = [(); 3].map(|()| Owner::new(store, &key));
+    claim(mark_late(&first, lasts, "first").await, LATE, "returned false");
+    sleep(2 * lasts).await;
+    claim(mark_late(&second, 2 * TTL, "second").await, LATE, "returned false after a record had expired");
+    claim(!mark_late(&third, TTL, "third").await, FIRST, "returned true");
+    assert_recorded(&second, "second", FIRST).await;
 }

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use distlock_core::{
-    Acquired, Holder, Key, MAX_KEY_BYTES, MemoryStore, OwnerToken, QuorumStore, Store, StoreFuture,
+    Acquired, Done, Holder, HolderId, Key, MAX_KEY_BYTES, MemoryStore, OwnerToken, QuorumStore, Store,
+    StoreFuture,
 };
 
 mod sentences;
@@ -55,6 +56,7 @@ enum Bug {
     NeverIssuesAToken,
     SeesNoHolder,
     RejectsLongKeys,
+    LacksLateRecords,
 }
 
 impl Store for Faulty {
@@ -86,6 +88,29 @@ impl Store for Faulty {
             return Box::pin(std::future::ready(Ok(None)));
         }
         self.inner.inspect(key)
+    }
+
+    fn mark_done(
+        &self,
+        key: &Key,
+        owner: &OwnerToken,
+        ttl: Duration,
+        lasts: Duration,
+        result: &str,
+    ) -> StoreFuture<bool> {
+        self.inner.mark_done(key, owner, ttl, lasts, result)
+    }
+
+    fn done(&self, key: &Key) -> StoreFuture<Option<Done>> {
+        self.inner.done(key)
+    }
+
+    fn forget(&self, key: &Key, record: HolderId) -> StoreFuture<bool> {
+        self.inner.forget(key, record)
+    }
+
+    fn break_lock(&self, key: &Key, holder: HolderId) -> StoreFuture<bool> {
+        self.inner.break_lock(key, holder)
     }
 }
 
@@ -136,4 +161,11 @@ async fn a_store_that_ignores_proposals_fails_the_node_check() {
     let store = Faulty { inner: MemoryStore::new(), bug: Bug::RenewsForEverybody };
     let message = failure_of(async move { distlock_store_tests::quorum_node(&store).await }).await;
     assert!(message.contains("Issue `proposal`"), "{message}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_store_with_mark_done_fails_without_mark_done_late() {
+    let store = Faulty { inner: MemoryStore::new(), bug: Bug::LacksLateRecords };
+    let message = failure_of(async move { distlock_store_tests::once(&store).await }).await;
+    assert!(message.contains("does not implement `mark_done_late`"), "{message}");
 }
