@@ -32,6 +32,7 @@ mod forms;
 mod idle_connections;
 mod inspection;
 mod known_proxies;
+mod late_records;
 mod messages;
 mod opened_stores;
 mod outages;
