@@ -18,6 +18,7 @@ use tokio::{
 };
 use tower::ServiceExt;
 
+use super::Crash;
 use crate::SECOND;
 
 pub(super) const INSTANCES: usize = 4;
@@ -30,13 +31,11 @@ pub(super) enum Clients {
     WithWait,
     /// Each call is dropped after a second.
     WithTimeout,
-    SixWaiters,
     BehindLayer,
 }
 
 impl Clients {
-    pub(super) const ALL: [Self; 5] =
-        [Self::WithoutWait, Self::WithWait, Self::WithTimeout, Self::SixWaiters, Self::BehindLayer];
+    const ALL: [Self; 4] = [Self::WithoutWait, Self::WithWait, Self::WithTimeout, Self::BehindLayer];
 }
 
 pub(super) struct Instance {
@@ -45,10 +44,10 @@ pub(super) struct Instance {
 }
 
 impl Instance {
-    pub(super) fn start(index: usize, url: &str, clients: Clients, payments: usize) -> Self {
+    pub(super) fn start(index: usize, url: &str, Crash { clients, payments, retries, .. }: Crash) -> Self {
         let mut command = Command::new(env::current_exe().unwrap());
         command.args(["--exact", "finished_work::instance::main", "--ignored", "--nocapture"]);
-        command.env("INSTANCE", format!("{index} {} {payments} {url}", clients as usize));
+        command.env("INSTANCE", format!("{index} {} {payments} {retries} {url}", clients as usize));
         let mut child =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
         Self { output: BufReader::new(child.stdout.take().unwrap()).lines(), child }
@@ -147,9 +146,11 @@ impl Service {
 #[ignore = "a child process"]
 async fn main() {
     let Ok(settings) = env::var("INSTANCE") else { return };
-    let [index, clients, payments, url] = settings.split(' ').collect::<Vec<_>>()[..] else { panic!() };
-    let [index, clients, payments] =
-        [index, clients, payments].map(|number| number.parse::<usize>().unwrap());
+    let [index, clients, payments, retries, url] = settings.split(' ').collect::<Vec<_>>()[..] else {
+        panic!()
+    };
+    let [index, clients, payments, retries] =
+        [index, clients, payments, retries].map(|number| number.parse::<usize>().unwrap());
     let service = Service::new(LockManager::connect(url).await.unwrap(), Clients::ALL[clients]);
     // A client retries five times a second, but all clients together at most 1,000 times.
     let pause = (SECOND / 5).max(Duration::from_millis(payments as u64));
@@ -166,7 +167,6 @@ async fn main() {
     input.next_line().await.unwrap();
     service.bank.is_open.send_replace(true);
     // The first calls may not return for a TTL, so their clients retry on the following instances.
-    let retries = if service.clients == Clients::SixWaiters { 6 } else { 1 };
     let retried = (0..payments).flat_map(|payment| (1..=retries).map(move |retry| (payment, retry)));
     let retried = retried.filter(|(payment, retry)| (payment + retry) % INSTANCES == index);
     let retries = retried.map(|(payment, _)| tokio::spawn(service.clone().pay_until_booked(payment, pause)));

@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use test_support::{RedisCluster, RedisServer, TempDir, Watched, in_time};
 use tokio::time::sleep;
 
-use crate::SECOND;
+use crate::{SECOND, distant};
 
 mod instance;
 
@@ -22,6 +22,8 @@ const AOF: [&str; 2] = ["--appendonly", "yes"];
 #[derive(Clone, Copy, Debug)]
 enum Topology {
     OneServer,
+    /// One server, with a round trip of 70 ms.
+    DistantServer,
     Sentinel,
     Cluster,
 }
@@ -53,17 +55,21 @@ struct Crash {
     times: Times,
     clients: Clients,
     payments: usize,
+    /// How many clients retry each payment at the same time.
+    retries: usize,
 }
 
 impl Crash {
     /// Returns how many payments were booked more than once.
     async fn repeats(self) -> usize {
         match self.topology {
-            Topology::OneServer => {
+            Topology::OneServer | Topology::DistantServer => {
                 let directory = TempDir::new();
                 let mut server =
                     RedisServer::start_with(&[AOF, ["--dir", directory.path().to_str().unwrap()]].concat());
-                let instances = self.start(&server.url()).await;
+                let proxy = distant(server.port(), 70).await;
+                let is_distant = matches!(self.topology, Topology::DistantServer);
+                let instances = self.start(&if is_distant { proxy.url() } else { server.url() }).await;
                 server.stop();
                 let restart = async {
                     sleep(6 * SECOND).await;
@@ -102,7 +108,7 @@ impl Crash {
     /// Starts the instances, and returns when all payments are running.
     async fn start(self, url: &str) -> Vec<Instance> {
         let url = if self.times == Times::Scaled { format!("{url}?ttl=4s") } else { url.to_owned() };
-        let start = |index| Instance::start(index, &url, self.clients, self.payments);
+        let start = |index| Instance::start(index, &url, self);
         let mut instances: Vec<_> = (0..INSTANCES).map(start).collect();
         in_time(60 * SECOND, join_all(instances.iter_mut().map(|one| one.booked_until("running")))).await;
         instances
@@ -133,10 +139,12 @@ async fn assert_no_repeats(crashes: impl IntoIterator<Item = Crash>) {
 
 /// Returns a crash with 40 payments for each kind of client.
 fn with_all_clients(topology: Topology, times: Times) -> [Crash; 5] {
-    Clients::ALL.map(|clients| Crash { topology, times, clients, payments: 40 })
+    use Clients::{BehindLayer, WithTimeout, WithWait, WithoutWait};
+    [(WithoutWait, 1), (WithWait, 1), (WithTimeout, 1), (WithWait, 6), (BehindLayer, 1)]
+        .map(|(clients, retries)| Crash { topology, times, clients, payments: 40, retries })
 }
 
-/// Returns 20 long outages, of which five leave 1,000 late records.
+/// Returns 20 long outages, of which five leave 1,000 late records. One of those has six waiters for each.
 fn long_outages(topology: Topology) -> impl Iterator<Item = Crash> {
     let few = with_all_clients(topology, Times::Scaled).into_iter().cycle();
     let many = few.clone().take(5).map(|crash| Crash { payments: 1000, ..crash });
@@ -146,19 +154,30 @@ fn long_outages(topology: Topology) -> impl Iterator<Item = Crash> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_callers_timeout_in_a_failover_repeats_nothing() {
     let (topology, times) = (Topology::Sentinel, Times::QuickFailover);
-    assert_no_repeats([Crash { topology, times, clients: Clients::WithTimeout, payments: 20 }]).await;
+    assert_no_repeats([Crash { topology, times, clients: Clients::WithTimeout, payments: 20, retries: 1 }])
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restart_that_outlasts_the_ttl_repeats_nothing() {
     let (topology, times) = (Topology::OneServer, Times::Scaled);
-    assert_no_repeats([Crash { topology, times, clients: Clients::WithoutWait, payments: 20 }]).await;
+    assert_no_repeats([Crash { topology, times, clients: Clients::WithoutWait, payments: 20, retries: 1 }])
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_clusters_failover_that_outlasts_the_ttl_repeats_nothing() {
     let (topology, times) = (Topology::Cluster, Times::Scaled);
-    assert_no_repeats([Crash { topology, times, clients: Clients::WithWait, payments: 20 }]).await;
+    assert_no_repeats([Crash { topology, times, clients: Clients::WithWait, payments: 20, retries: 1 }])
+        .await;
+}
+
+/// The waiters hand each key to each other for longer than the pause, so the key is never free for its late record.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_crowd_of_retries_on_a_distant_server_repeats_nothing() {
+    let (topology, times) = (Topology::DistantServer, Times::Scaled);
+    assert_no_repeats([Crash { topology, times, clients: Clients::WithWait, payments: 5, retries: 60 }])
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
