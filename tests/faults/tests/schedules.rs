@@ -42,6 +42,17 @@ fn schedules_with_replay_do_replay_results() {
 }
 
 #[test]
+fn work_that_finishes_during_a_long_outage_is_recorded_late_and_not_repeated() {
+    let has_late_record = |seed: &u64| {
+        let history = play(&Plan::draw(*seed).with(Kinds::LateRecords), false);
+        assert!(history.violations.is_empty(), "seed {seed}: {:#?}", history.violations);
+        history.late_records > 0
+    };
+    let schedules = (0..25).filter(has_late_record).count();
+    assert!(schedules >= 15, "only {schedules} schedules have a late record");
+}
+
+#[test]
 fn readers_overlap_each_other_and_never_a_writer() {
     let overlaps = |seed| {
         let history = play(&Plan::draw(seed).with(Kinds::Shared), false);

@@ -158,6 +158,7 @@ pub fn schedule(seed: u64, kinds: Kinds, in_words: bool) -> Report {
             ("acquisitions", history.calls.len() as u64),
             ("grants", history.calls.iter().filter(|call| call.granted.is_some()).count() as u64),
             ("replays", history.skips.iter().filter(|skip| skip.replayed.is_some()).count() as u64),
+            ("late records", history.late_records),
             (READER_OVERLAPS, history.reader_overlaps),
             ("leases passed on", history.leases_passed_on()),
             (LOCK_DELAYS, history.lock_delays()),

@@ -148,6 +148,8 @@ pub struct History {
     pub commands: u64,
     /// How often a reader was granted a key that another reader held.
     pub reader_overlaps: u64,
+    /// How many late completion records the server has accepted.
+    pub late_records: u64,
     /// Since when the faults are over, so that bounds hold.
     pub calm_from: u64,
     number: u64,
@@ -190,6 +192,7 @@ impl History {
             sent: Vec::new(),
             commands: 0,
             reader_overlaps: 0,
+            late_records: 0,
             number: 0,
             resource: (0, 0),
             stills: BTreeMap::new(),
@@ -236,6 +239,7 @@ impl History {
     /// Notes a command that the server has handled.
     pub fn handled(&mut self, session: Session, handled: &Handled) {
         self.commands += 1;
+        self.late_records += u64::from(once::is_late_record(handled));
         if self.lines.is_some() {
             self.sent.push(handled.words.clone());
             let words: Vec<_> = handled.words.iter().map(|word| shown(word)).collect();

@@ -6,11 +6,21 @@ use crate::{
         Forgotten,
         once::{Run, Skip, judge},
     },
-    simulate::plan::KEYS,
+    simulate::{
+        plan::KEYS,
+        server::{Handled, resp::Reply},
+    },
 };
 
 /// The server expires keys in whole milliseconds. In us.
 const EXPIRY_TOLERANCE: u64 = 1000;
+
+/// Returns whether the command has stored a late record. No other script in a schedule has a record as its first key.
+pub(super) fn is_late_record(Handled { words, reply, .. }: &Handled) -> bool {
+    words[0].starts_with(b"EVAL")
+        && words.get(3).is_some_and(|key| key.windows(2).any(|pair| pair == b"\x1fd"))
+        && *reply == Reply::Int(1)
+}
 
 impl History {
     /// Records that the call's function has succeeded.
@@ -20,12 +30,15 @@ impl History {
 
     /// Checks that a call with `once` does not get its key while finished work has a valid lease. That lease is only
     /// released after the record is stored, even if its call has been dropped.
+    ///
+    /// After a restart that is the only fault, the late record goes first, so the lease only had to last until the success.
     pub(super) fn check_finished_work_keeps_its_key(&mut self, id: CallId) {
         let (now, call) = (self.now(), &self.calls[id]);
         let keeps_key = |(other, first): (CallId, &CallRecord)| {
             let (Some(succeeded), Some(window)) = (first.succeeded, first.plan.once) else { return false };
+            let needed_until = if self.plan.only_restarts() { succeeded.at } else { now };
             first.plan.key == call.plan.key
-                && now < first.valid_until
+                && needed_until < first.valid_until
                 && now + EXPIRY_TOLERANCE < succeeded.at + window * 1000
                 && !first.is_lost
                 && !self.is_excused(other)
@@ -34,7 +47,9 @@ impl History {
             && self.plan.clocks_agree()
             && let Some(other) = self.calls.iter().enumerate().position(keeps_key)
         {
-            self.violated(format!("call {id} repeats the work of call {other}, whose lease is still valid"));
+            self.violated(format!(
+                "call {id} repeats the work of call {other}, which has finished with a valid lease"
+            ));
         }
     }
 

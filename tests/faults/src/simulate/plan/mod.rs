@@ -8,6 +8,7 @@ use std::{collections::BTreeSet, ops::Range};
 use crate::chance::Chance;
 
 mod faults;
+mod late_records;
 mod lock_delay;
 
 use faults::Mix;
@@ -46,7 +47,7 @@ pub enum Asks {
     ToLead,
 }
 
-/// Which kinds of locks a schedule has. A seed has the same faults with each.
+/// Which kinds of locks a schedule has. A seed has the same faults with each, except for `LateRecords`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Kinds {
     /// Locks of one key, some with `once`.
@@ -61,11 +62,13 @@ pub enum Kinds {
     Shared,
     /// Most calls wait for one key with `fair = false`, so that they pass leases on. Some releases stall.
     Unfair,
+    /// All calls have `once`, and the first ones finish during a long outage.
+    LateRecords,
 }
 
 impl Kinds {
     /// One of each, with the options by which `faults simulate` runs it.
-    pub const ALL: [(Self, &str); 7] = [
+    pub const ALL: [(Self, &str); 8] = [
         (Self::Plain, ""),
         (Self::Mixed, "--mixed"),
         (Self::Permits(2), "--permits 2"),
@@ -73,6 +76,7 @@ impl Kinds {
         (Self::Replay, "--replay"),
         (Self::Shared, "--shared"),
         (Self::Unfair, "--unfair"),
+        (Self::LateRecords, "--late-records"),
     ];
 }
 
@@ -247,6 +251,9 @@ impl Plan {
     /// The same schedule with these kinds of locks. A call loses the settings that its kind excludes.
     #[must_use]
     pub fn with(mut self, kinds: Kinds) -> Self {
+        if kinds == Kinds::LateRecords {
+            return self.with_late_records();
+        }
         let chance = &mut Chance::new(self.seed, 5);
         let percent_readers = Chance::new(self.seed, 6).pick(&[30, 60, 85]);
         let longest_ttl = self.ttls().max().unwrap_or(0);
