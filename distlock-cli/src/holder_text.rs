@@ -56,6 +56,11 @@ pub(crate) fn format_label(record: &Holder) -> String {
     printable(record.label.as_deref().unwrap_or("(unknown)"))
 }
 
+/// Formats a holder as a row of `ui` shows it. A record's column is already headed "Completed by".
+pub(crate) fn format_name(holder: &Holder) -> String {
+    if is_done(holder) { format_label(holder) } else { format_holder(holder) }
+}
+
 /// Formats when the call that stored a completion record started.
 pub(crate) fn format_started(record: &Holder) -> String {
     record.started.map_or_else(|| "-".to_owned(), |started| format!("{} ago", format_duration(age(started))))

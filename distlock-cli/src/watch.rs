@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::{
     failure::Failure,
-    holder_text::{format_holder, is_done},
+    holder_text::{format_name, is_done},
     key_text::shown_key,
     locks::{Lock, Scanner, pause_after_reading},
     text::age,
@@ -297,7 +297,7 @@ impl Scan<'_> {
 /// Returns `true` if the holder's key or label contains `filter`, which must be lowercase. The key matches both
 /// as it is and with its escapes.
 pub(crate) fn is_match(holder: &Holder, filter: &str) -> bool {
-    let contains = |key: &str| format!("{key} {}", format_holder(holder)).to_lowercase().contains(filter);
+    let contains = |key: &str| format!("{key} {}", format_name(holder)).to_lowercase().contains(filter);
     filter.is_empty() || contains(&holder.key) || contains(&shown_key(&holder.key))
 }
 

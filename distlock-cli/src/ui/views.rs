@@ -19,7 +19,7 @@ use tokio::{
 
 use crate::{
     args::UiOptions,
-    holder_text::{format_holder, format_label, is_done},
+    holder_text::format_name,
     json::{holder, millis, unix_millis},
     key_text::shown_key,
     locks::MAX_LISTED_HOLDERS,
@@ -135,6 +135,6 @@ fn row_to_json(Row { lock, ttl }: &Row, filter: &str) -> Value {
 /// Converts a holder to JSON, with its name as `ls` prints it.
 fn holder_to_json(one: &Holder) -> Value {
     let mut object = holder(one);
-    object["name"] = if is_done(one) { format_label(one) } else { format_holder(one) }.into();
+    object["name"] = format_name(one).into();
     object
 }

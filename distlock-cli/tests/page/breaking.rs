@@ -1,6 +1,6 @@
 //! The Break button: which lease it ends, and how the page reports the outcome.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::time::Duration;
 
 use rustix::process::Signal;
 
@@ -126,12 +126,11 @@ async fn a_break_without_a_response_is_reported_as_unconfirmed() {
 }
 
 #[tokio::test]
-async fn a_redirect_to_a_login_page_is_not_reported_as_a_success() {
+async fn a_request_without_a_login_is_reported_as_failed() {
     let mut load = Load::start().await;
     load.hold("report:monthly", "worker-2:91").await;
     load.complete("nightly", "web-1:311").await;
     let gateway = Gateway::to(&load).await;
-    gateway.faults.is_logged_out.store(true, Ordering::SeqCst);
     let browser = Browser::start().await;
     browser.open(&gateway.address).await;
     for (subject, key, action) in [
@@ -140,11 +139,15 @@ async fn a_redirect_to_a_login_page_is_not_reported_as_a_success() {
     ] {
         browser.click(&format!("#subject option[value={subject}]")).await;
         browser.wait_to_see(key).await;
-        browser.click(".break").await;
-        browser.click("#confirm-yes").await;
-        browser
-            .wait_to_see(&format!("failed to {action} {key}: a proxy responded instead of distlock"))
-            .await;
+        for status in gateway.rejections() {
+            gateway.log_out("POST", status);
+            browser.click(".break").await;
+            browser.click("#confirm-yes").await;
+            browser
+                .wait_to_see(&format!("failed to {action} {key}: a proxy responded instead of distlock"))
+                .await;
+            browser.click("#dismiss").await;
+        }
     }
     browser.close().await;
 }

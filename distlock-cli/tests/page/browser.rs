@@ -3,7 +3,8 @@
 use std::{
     path::PathBuf,
     process::Stdio,
-    time::{Duration, Instant},
+    sync::Mutex,
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
 use reqwest::{Client, Method};
@@ -23,7 +24,12 @@ pub(crate) struct Browser {
     session: String,
     _driver: Child,
     profile: PathBuf,
+    /// When the latest click or tap ended.
+    clicked_at: Mutex<Option<Instant>>,
 }
+
+/// The pause between separate clicks. The page takes a faster pair for a double tap.
+const CLICK_PAUSE: Duration = Duration::from_millis(550);
 
 const FLAGS: [&str; 10] = [
     // With a pipe instead of a port, the browser exits when the driver is killed, as after a failed test.
@@ -71,7 +77,13 @@ impl Browser {
         let wanted = json!({ "capabilities": { "alwaysMatch": { "goog:chromeOptions": options } } });
         let reply = send(&client, Method::POST, &format!("{address}/session"), Some(&wanted)).await;
         let id = reply["sessionId"].as_str().expect("a session");
-        Self { client, session: format!("{address}/session/{id}"), _driver: driver, profile }
+        Self {
+            client,
+            session: format!("{address}/session/{id}"),
+            _driver: driver,
+            profile,
+            clicked_at: Mutex::default(),
+        }
     }
 
     async fn post(&self, path: &str, body: Value) -> Value {
@@ -140,7 +152,41 @@ impl Browser {
 
     /// Clicks the element that matches a CSS selector. The element must be visible.
     pub(crate) async fn click(&self, selector: &str) {
-        self.post(&format!("{}/click", self.find(selector).await), json!({})).await;
+        self.as_gesture(async {
+            self.post(&format!("{}/click", self.find(selector).await), json!({})).await
+        })
+        .await;
+    }
+
+    /// Taps a point of the screen several times, with 200 ms between the taps.
+    ///
+    /// The events carry the times at which a finger would make them, so a busy host cannot stretch the gesture.
+    pub(crate) async fn tap(&self, [x, y]: [f64; 2], times: u32) {
+        self.devtools("Emulation.setTouchEmulationEnabled", json!({ "enabled": true })).await;
+        self.as_gesture(async {
+            let start = SystemTime::now().duration_since(UNIX_EPOCH).expect("a clock").as_secs_f64();
+            for tap in 0..times {
+                for (kind, points, delay) in
+                    [("touchStart", json!([{ "x": x, "y": y }]), 0.0), ("touchEnd", json!([]), 0.1)]
+                {
+                    let timestamp = start + 0.2 * f64::from(tap) + delay;
+                    let event = json!({ "type": kind, "touchPoints": points, "timestamp": timestamp });
+                    self.devtools("Input.dispatchTouchEvent", event).await;
+                    sleep(Duration::from_millis(100)).await;
+                }
+            }
+            // The click follows its touch, and the next pause must start after it.
+            self.eval("new Promise((done) => requestAnimationFrame(() => setTimeout(done)))").await;
+        })
+        .await;
+    }
+
+    /// Runs input that is separate from the previous click.
+    async fn as_gesture(&self, input: impl Future) {
+        let previous = *self.clicked_at.lock().expect("the time");
+        sleep(previous.map_or(Duration::ZERO, |at| CLICK_PAUSE.saturating_sub(at.elapsed()))).await;
+        input.await;
+        *self.clicked_at.lock().expect("the time") = Some(Instant::now());
     }
 
     /// Types into the element that matches a CSS selector.

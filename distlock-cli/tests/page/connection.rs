@@ -74,6 +74,23 @@ async fn the_page_recovers_after_a_proxy_has_responded_with_502() {
 }
 
 #[tokio::test]
+async fn an_expired_login_at_a_proxy_is_reported_as_such() {
+    let load = Load::start().await;
+    let gateway = Gateway::to(&load).await;
+    let browser = Browser::start().await;
+    browser.open(&gateway.address).await;
+    browser.wait_to_see("no locks are held").await;
+    let login_page = "200 OK\r\nContent-Type: text/html".to_owned();
+    for status in gateway.rejections().into_iter().chain([login_page]) {
+        gateway.log_out("GET", status);
+        browser.wait_to_see("reload the page, and log in again. This list is out of date").await;
+        gateway.log_in();
+        browser.wait_for("!document.body.innerText.includes('out of date')").await;
+    }
+    browser.close().await;
+}
+
+#[tokio::test]
 async fn an_old_view_shows_its_age() {
     let load = Load::start_with(&["--every", "1h"]).await;
     let browser = Browser::start().await;

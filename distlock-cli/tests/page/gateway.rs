@@ -3,7 +3,7 @@
 use std::{
     io,
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -32,8 +32,8 @@ pub(crate) struct Gateway {
 pub(crate) struct Faults {
     /// Makes the proxy respond to the next request with status 502, and is cleared by that request.
     pub(crate) fail_next: AtomicBool,
-    /// Makes the proxy redirect each `POST` to its login page.
-    pub(crate) is_logged_out: AtomicBool,
+    /// The start of the requests that need a login, and the status with which the proxy responds to them.
+    login: Mutex<Option<(&'static str, String)>>,
     /// Each `POST` waits for a read lock, so a write lock delays them.
     pub(crate) posts: RwLock<()>,
 }
@@ -55,6 +55,27 @@ impl Gateway {
         });
         Self { address: address.into(), upstream, faults, _accepting: accepting }
     }
+
+    /// Returns the ways in which proxies reject an expired login, each as a status with its headers.
+    pub(crate) fn rejections(&self) -> [String; 4] {
+        let port = Url::parse(&self.address).expect("a URL").port().expect("a port");
+        [
+            "302 Found\r\nLocation: /login".to_owned(),
+            // Another origin, as that of an identity provider is.
+            format!("302 Found\r\nLocation: http://localhost:{port}/login"),
+            "401 Unauthorized".to_owned(),
+            "403 Forbidden\r\nContent-Type: text/html".to_owned(),
+        ]
+    }
+
+    /// Makes the proxy respond with `status` to the requests that start with `method`, until the operator logs in.
+    pub(crate) fn log_out(&self, method: &'static str, status: String) {
+        *self.faults.login.lock().expect("the login") = Some((method, status));
+    }
+
+    pub(crate) fn log_in(&self) {
+        *self.faults.login.lock().expect("the login") = None;
+    }
 }
 
 /// Forwards one request. It closes the connection, so that no later request can bypass the rewriting of the path.
@@ -69,12 +90,14 @@ async fn forward(client: TcpStream, port: u16, faults: Arc<Faults>) -> io::Resul
     if is_post {
         drop(faults.posts.read().await);
     }
+    let login =
+        faults.login.lock().expect("the login").clone().filter(|(method, _)| head.starts_with(method));
     let status = if head.starts_with("GET /login ") {
         "200 OK"
     } else if !head.contains(" /locks/") {
         "404 Not Found"
-    } else if is_post && faults.is_logged_out.load(Ordering::SeqCst) {
-        "302 Found\r\nLocation: /login"
+    } else if let Some((_, status)) = &login {
+        status
     } else if faults.fail_next.swap(false, Ordering::SeqCst) {
         "502 Bad Gateway"
     } else {

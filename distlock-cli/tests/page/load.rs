@@ -98,8 +98,16 @@ impl Load {
 
     /// Stores a completion record for the key.
     pub(crate) async fn complete(&self, key: &str, owner: &str) {
-        let request = self.manager(owner).await.lock(key).once(Duration::from_secs(3_600));
-        request.run_once(async { Ok::<_, ()>(()) }).await.expect("it is free").expect("it succeeds");
+        self.complete_all([key.to_owned()], owner).await;
+    }
+
+    /// Stores a completion record for each key, in this order.
+    pub(crate) async fn complete_all(&self, keys: impl IntoIterator<Item = String>, owner: &str) {
+        let manager = self.manager(owner).await;
+        for key in keys {
+            let request = manager.lock(&key).once(Duration::from_secs(3_600));
+            request.run_once(async { Ok::<_, ()>(()) }).await.expect("it is free").expect("it succeeds");
+        }
     }
 
     /// Starts one task per owner. The tasks contend for the key, and each holds it briefly.

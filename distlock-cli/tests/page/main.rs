@@ -5,6 +5,7 @@ mod access;
 mod breaking;
 mod browser;
 mod connection;
+mod double_tap;
 mod focus;
 mod gateway;
 mod keys;

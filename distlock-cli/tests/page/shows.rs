@@ -1,5 +1,7 @@
 //! The page's content and behaviour.
 
+use std::time::Duration;
+
 use serde_json::json;
 
 use crate::{browser::Browser, load::Load};
@@ -149,6 +151,35 @@ async fn the_filter_searches_all_holders_also_those_that_the_page_does_not_show(
 }
 
 #[tokio::test]
+async fn the_filter_of_the_records_only_matches_what_a_row_shows() {
+    let load = Load::start().await;
+    // The oldest record is not among the 1,000 that the page gets.
+    load.complete("order:7:complete", "web-1:311").await;
+    load.complete_all((0..1_100).map(|number| format!("job:{number}")), "web-1:311").await;
+    let browser = Browser::start().await;
+    browser.open(&load.address).await;
+    browser.click("#subject option[value=records]").await;
+    browser.type_into("#filter", "complete").await;
+    browser.wait_to_see("order:7:complete").await;
+    browser.wait_for("document.getElementById('status').textContent === ''").await;
+    browser.close().await;
+}
+
+#[tokio::test]
+async fn the_filter_finds_a_key_that_is_pasted_with_spaces() {
+    let load = Load::start().await;
+    load.hold_many().await;
+    load.server.command::<()>(&["SET", "lock:order:15", "x"]).await;
+    let browser = Browser::start().await;
+    browser.open(&load.address).await;
+    browser.type_into("#filter", " order:15").await;
+    browser.wait_for("document.querySelectorAll('.lock').length === 11").await;
+    browser.type_into("#filter", " ").await;
+    browser.wait_for("document.querySelectorAll('.lock').length === 1").await;
+    browser.close().await;
+}
+
+#[tokio::test]
 async fn everything_comes_from_distlock() {
     let load = Load::shop().await;
     let browser = Browser::start().await;
@@ -201,6 +232,35 @@ async fn a_phone_lists_the_holders_of_a_semaphore_without_a_break_button() {
     browser.click(".lock summary").await;
     browser.wait_to_see("permit 0: web-1:311").await;
     browser.wait_to_see("permit 1: web-2:298").await;
+    browser.close().await;
+}
+
+#[tokio::test]
+async fn each_holder_of_a_semaphore_has_its_own_age_and_lease() {
+    let load = Load::start().await;
+    let acquire = async |owner, minutes: u64| {
+        let request = load.manager(owner).await.lock("provider").permits(2);
+        request.ttl(Duration::from_secs(60 * minutes + 59)).acquire().await.unwrap()
+    };
+    let browser = Browser::start().await;
+    browser.emulate(390, 844, true, false).await;
+    browser.open(&load.address).await;
+    let _old = acquire("web-1:311", 20).await;
+    browser.wait_for(r"/^[2-9]\.\ds$|^\d\ds$/.test(document.querySelector('.age')?.textContent)").await;
+    let _new = acquire("web-2:298", 40).await;
+    browser.wait_to_see("2 held").await;
+    browser.click(".lock summary").await;
+    // The first holder is the older one, and has the shorter lease.
+    let differ = |holders| {
+        format!(
+            "(([first, second]) => Number(first?.[1]) > Number(second?.[1]) && Number(first[2]) < Number(second[2]))(\
+             [...document.querySelectorAll('{holders}')].map((holder) => /held ([\\d.]+)s.*lease (\\d+)m/.exec(holder.textContent)))"
+        )
+    };
+    browser.wait_to_see("lease 40m").await;
+    browser.wait_for(&differ(".lock li")).await;
+    browser.click(".lock .break").await;
+    browser.wait_for(&differ("#confirm-permit option:enabled")).await;
     browser.close().await;
 }
 
