@@ -1,21 +1,13 @@
 //! Measures what a lock adds to a library crate with axum routes. Its dependencies are compiled beforehand.
 
-use std::{error::Error, fmt::Write, fs, path::Path, process::Command};
+use std::{error::Error, fs, path::Path, process::Command};
+
+use crate::sources::{self, ROUTES};
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
 const ROUNDS: usize = 5;
 const FURTHER_ROUTES: usize = 10;
-
-/// The attribute's arguments. The first case has no attribute, and the second is a plain lock.
-const CASES: [&str; 6] = [
-    "",
-    r#"key = "a:{id}""#,
-    r#"key = "a:{id}", detach"#,
-    r#"key = "a:{id}", once = "1h", detach = false"#,
-    r#"key = "a:{id}", once = "1h", replay, fingerprint = none, detach = false"#,
-    r#"keys = ["a:{id}", "b:{id}"]"#,
-];
 
 pub fn measure(directory: &Path, distlock: &Path) -> Outcome<()> {
     let manifest = format!(
@@ -28,26 +20,26 @@ pub fn measure(directory: &Path, distlock: &Path) -> Outcome<()> {
     fs::copy(distlock.join("Cargo.lock"), directory.join("Cargo.lock"))?;
     build(directory, "", 1, &[])?;
 
-    let mut shortest = [f64::MAX; CASES.len()];
+    let mut shortest = [f64::MAX; ROUTES.len()];
     for _ in 0..ROUNDS {
-        for (case, shortest) in CASES.iter().zip(&mut shortest) {
+        for (case, shortest) in ROUTES.iter().zip(&mut shortest) {
             let before = cpu_seconds_of_children()?;
             build(directory, case, 1, &[])?;
             *shortest = shortest.min(cpu_seconds_of_children()? - before);
         }
     }
     println!("CPU time for the release build of one route, shortest of {ROUNDS} rounds");
-    for (case, time) in CASES.iter().zip(shortest) {
+    for (case, time) in ROUTES.iter().zip(shortest) {
         println!("  {case:<72} {time:>6.2} s {:>6.2} of no lock", time / shortest[0]);
     }
 
     let mut lines = Vec::new();
-    for case in CASES {
+    for case in ROUTES {
         let further = llvm_lines(directory, case, 1 + FURTHER_ROUTES)? - llvm_lines(directory, case, 1)?;
         lines.push(further as f64 / FURTHER_ROUTES as f64);
     }
     println!("unoptimised LLVM lines that the lock adds to each further route");
-    for (case, total) in CASES.iter().zip(&lines).skip(1) {
+    for (case, total) in ROUTES.iter().zip(&lines).skip(1) {
         let added = total - lines[0];
         println!("  {case:<72} {added:>6.0} {:>8.2} of a plain lock", added / (lines[1] - lines[0]));
     }
@@ -56,18 +48,7 @@ pub fn measure(directory: &Path, distlock: &Path) -> Outcome<()> {
 
 /// Writes the crate with this many routes, and builds it. Only that crate gets the `flags` for rustc.
 fn build(directory: &Path, case: &str, routes: usize, flags: &[&str]) -> Outcome<()> {
-    let mut source = String::from("use axum::{Router, extract::Path, routing::post};\n");
-    let mut router = String::from("Router::new()");
-    for n in 0..routes {
-        if !case.is_empty() {
-            writeln!(source, "#[distlock::distributed_lock({case})]")?;
-        }
-        writeln!(source, "async fn handler_{n}(Path(id): Path<u64>) -> Result<String, distlock::LockError>")?;
-        writeln!(source, "{{ Ok(std::future::ready(id + {n}).await.to_string()) }}")?;
-        write!(router, ".route(\"/{n}/{{id}}\", post(handler_{n}))")?;
-    }
-    writeln!(source, "pub fn router() -> Router {{ {router} }}")?;
-    fs::write(directory.join("src/lib.rs"), source)?;
+    fs::write(directory.join("src/lib.rs"), sources::routes(case, routes)?)?;
     let mut cargo = Command::new(env!("CARGO"));
     cargo.args(["rustc", "--release", "--quiet", "--"]).args(flags).current_dir(directory);
     if cargo.status()?.success() { Ok(()) } else { Err(format!("`{case}` does not compile").into()) }
