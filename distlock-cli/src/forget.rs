@@ -2,13 +2,7 @@
 
 use serde_json::json;
 
-use crate::{
-    args::ForgetOptions,
-    failure::{Failure, print_stderr},
-    key_text::shown_key,
-    output,
-    server::Servers,
-};
+use crate::{args::ForgetOptions, failure::Failure, key_text::shown_key, output, server::Servers};
 
 /// The exit status if the key has no completion record.
 const NO_RECORD: u8 = 1;
@@ -28,7 +22,7 @@ pub(crate) async fn run(servers: &Servers, options: &ForgetOptions) -> Result<u8
     output::print(&format!("{text}\n"))
         .map_err(|failure| Failure::new(failure.status, format!("{} ({outcome})", failure.message)))?;
     if !is_removed && !options.json {
-        print_stderr(&servers.looked_for(&manager.key(&options.key)?));
+        servers.explain_not_found(&manager.key(&options.key)?);
     }
     Ok(if is_removed { 0 } else { NO_RECORD })
 }

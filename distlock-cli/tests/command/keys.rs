@@ -50,3 +50,21 @@ async fn every_command_shows_a_key_in_the_same_way_and_json_has_the_exact_key() 
         assert_eq!(object["key"], key);
     }
 }
+
+#[tokio::test]
+async fn a_key_that_was_copied_with_its_escapes_gets_a_hint_to_json() {
+    let server = RedisServer::start();
+    let url = server.url_with_long_timeouts();
+    let call = async |arguments: &[&str]| outcome(&mut distlock_at(&url, arguments)).await;
+    assert_eq!(call(&["run", "invoice\u{a0}7", "--once", "1h", "--", "true"]).await.status, 0);
+    for command in ["who", "forget"] {
+        // The second key is what a shell makes of the first without quotes.
+        for (key, has_hint) in [(r"invoice\u{a0}7", true), ("invoiceu{a0}7", true), ("invoice 7", false)] {
+            let found = call(&[command, key]).await;
+            let is_hinted = found.stderr.contains("`distlock ls --json`");
+            assert_eq!((found.status, is_hinted), (1, has_hint), "{command} {key}: {}", found.stderr);
+        }
+    }
+    let record: Value = serde_json::from_str(&call(&["ls", "--json"]).await.stdout).unwrap();
+    assert_eq!(call(&["forget", record["key"].as_str().unwrap()]).await.status, 0);
+}
