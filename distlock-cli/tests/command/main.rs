@@ -37,6 +37,7 @@ mod run_shell;
 #[cfg(target_os = "linux")]
 mod run_shortage;
 mod run_signals;
+mod run_slow_link;
 #[cfg(target_os = "linux")]
 mod run_stopped;
 #[cfg(target_os = "linux")]

@@ -61,6 +61,11 @@ impl RedisCluster {
         self.gates[server][0].close_to([Gate::CLIENTS]);
     }
 
+    /// Returns the gates through which clients reach the servers. There are none unless the cluster was started with gates.
+    pub fn client_gates(&self) -> impl Iterator<Item = &Gate> {
+        self.gates.iter().map(|[port, _]| port)
+    }
+
     /// [Strands](Gate::strand_clients) the clients' open connections to every server.
     ///
     /// # Panics
@@ -68,7 +73,7 @@ impl RedisCluster {
     /// If the cluster has no gates.
     pub fn strand_clients(&self) {
         assert!(!self.gates.is_empty(), "the cluster has no gates");
-        self.gates.iter().for_each(|[port, _]| port.strand_clients());
+        self.client_gates().for_each(Gate::strand_clients);
     }
 
     /// Lets a server execute what clients ask, and keeps its replies and messages to them back.

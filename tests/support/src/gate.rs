@@ -6,6 +6,7 @@ use std::{
     io,
     net::{IpAddr, Ipv4Addr, TcpListener as StdListener},
     pin::pin,
+    time::Duration,
 };
 
 use tokio::{
@@ -13,6 +14,7 @@ use tokio::{
     net::{TcpListener, TcpStream},
     sync::watch,
     task::JoinSet,
+    time::sleep,
 };
 
 /// A way to a server on this host. It is open to all clients, or closed to those with certain addresses, as
@@ -27,6 +29,7 @@ pub struct Gate {
 struct State {
     closed_to: HashSet<IpAddr>,
     keeps_replies: bool,
+    reply_delay: Duration,
     /// How often [`Gate::strand_clients`] has been called.
     strandings: u32,
 }
@@ -73,6 +76,12 @@ impl Gate {
     /// state. New connections work.
     pub fn strand_clients(&self) {
         self.state.send_modify(|state| state.strandings += 1);
+    }
+
+    /// Delays each reply to [`CLIENTS`](Self::CLIENTS), as a congested link does. A reply that queues behind another takes
+    /// up to twice as long.
+    pub fn delay_replies(&self, delay: Duration) {
+        self.state.send_modify(|state| state.reply_delay = delay);
     }
 
     /// Lets requests pass, and keeps replies and messages to [`CLIENTS`](Self::CLIENTS) back.
@@ -129,6 +138,10 @@ async fn pass_replies(
         if address == Gate::CLIENTS && state.borrow().keeps_replies {
             let _ = state.wait_for(|state| !state.keeps_replies).await;
             return Ok(());
+        }
+        let delay = state.borrow().reply_delay;
+        if address == Gate::CLIENTS && !delay.is_zero() {
+            sleep(delay).await;
         }
         to.write_all(&buffer[..read]).await?;
     }
