@@ -5,10 +5,11 @@
 //! digests prove different requests, but equal digests prove nothing, and must not cause a replay. The digests are stored in
 //! completion records, so their encoding must not change.
 
-use std::iter;
+use std::{io::Read, iter};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
-use http::{HeaderMap, header::CONTENT_TYPE};
+use flate2::bufread::{GzDecoder, ZlibDecoder};
+use http::{HeaderMap, HeaderValue, header::CONTENT_TYPE};
 use sha2::{Digest, Sha256};
 
 use crate::{
@@ -28,18 +29,26 @@ const GROUP_END: u64 = 4;
 const FIXED_32: u64 = 5;
 
 /// Returns a digest that is equal for all encodings of a call's messages.
-pub(super) fn digest(headers: &HeaderMap, body: &[u8]) -> [u8; 32] {
-    // Compression turns another order into other bytes, so all such calls get one digest. The header decides, and not each
-    // message's flag, because some clients only compress a message if that makes it smaller.
-    if headers.get("grpc-encoding").is_some_and(|encoding| encoding != "identity") {
-        return [0; 32];
-    }
+///
+/// Compression turns another order into other bytes. So all calls get one digest if their compression is unknown or invalid,
+/// or if they expand to more than `max_bytes`.
+pub(super) fn digest(headers: &HeaderMap, body: &[u8], max_bytes: usize) -> [u8; 32] {
+    digest_if_readable(headers, body, max_bytes).unwrap_or_default()
+}
+
+fn digest_if_readable(headers: &HeaderMap, body: &[u8], mut bytes_left: usize) -> Option<[u8; 32]> {
+    // The header decides, and not each message's flag, because some clients only compress a message if that makes it smaller.
+    let compression = Compression::of(headers)?;
     let content_type = headers.get(CONTENT_TYPE).map_or(&[][..], |value| value.as_bytes());
     let is_base64 = content_type.starts_with(b"application/grpc-web-text");
     let decoded = is_base64.then(|| STANDARD.decode(body).ok()).flatten();
     let mut rest = decoded.as_deref().unwrap_or(body);
     let mut hasher = Sha256::new();
-    while let Some((bytes, after)) = split_message(rest) {
+    while let Some((prefix, sent, after)) = split_message(rest) {
+        let expanded =
+            if prefix.is_compressed() { Some(compression.expand(sent, bytes_left)?) } else { None };
+        let bytes = expanded.as_deref().unwrap_or(sent);
+        bytes_left = bytes_left.checked_sub(bytes.len())?;
         // gRPC can also carry JSON, whose objects are just as unordered.
         if !bytes.starts_with(b"{") || json::hash_text(&mut hasher, bytes).is_none() {
             add_value(&mut hasher, bytes, Message::parse(bytes), MAX_DEPTH);
@@ -47,12 +56,45 @@ pub(super) fn digest(headers: &HeaderMap, body: &[u8]) -> [u8; 32] {
         rest = after;
     }
     add_part(&mut hasher, rest);
-    hasher.finalize().into()
+    Some(hasher.finalize().into())
 }
 
-fn split_message(body: &[u8]) -> Option<(&[u8], &[u8])> {
+fn split_message(body: &[u8]) -> Option<(MessagePrefix, &[u8], &[u8])> {
     let (prefix, rest) = body.split_first_chunk()?;
-    rest.split_at_checked(MessagePrefix(*prefix).message_len())
+    let prefix = MessagePrefix(*prefix);
+    let (message, after) = rest.split_at_checked(prefix.message_len())?;
+    Some((prefix, message, after))
+}
+
+/// The values of `grpc-encoding` that gRPC's own libraries have built in.
+#[derive(Clone, Copy)]
+enum Compression {
+    Identity,
+    Gzip,
+    Deflate,
+}
+
+impl Compression {
+    fn of(headers: &HeaderMap) -> Option<Self> {
+        match headers.get("grpc-encoding").map(HeaderValue::as_bytes) {
+            None | Some(b"identity") => Some(Self::Identity),
+            Some(b"gzip") => Some(Self::Gzip),
+            Some(b"deflate") => Some(Self::Deflate),
+            Some(_) => None,
+        }
+    }
+
+    /// Decompresses a message, but stops one byte after `max_bytes`.
+    fn expand(self, sent: &[u8], max_bytes: usize) -> Option<Vec<u8>> {
+        let decoder: &mut dyn Read = match self {
+            Self::Identity => return None,
+            Self::Gzip => &mut GzDecoder::new(sent),
+            Self::Deflate => &mut ZlibDecoder::new(sent),
+        };
+        let mut expanded = Vec::new();
+        decoder.take((max_bytes as u64).saturating_add(1)).read_to_end(&mut expanded).ok()?;
+        Some(expanded)
+    }
 }
 
 /// Adds `message` to the hash, or `bytes` if they are not a message.

@@ -1,6 +1,12 @@
 //! Retries of a gRPC call whose bytes differ from those of the first call.
 
+use std::io::Read;
+
 use distlock::{IdempotencyKey, LockError};
+use flate2::{
+    Compression,
+    read::{GzEncoder, ZlibEncoder},
+};
 
 use super::*;
 
@@ -136,19 +142,44 @@ async fn the_order_of_a_calls_messages_matters() {
     assert_eq!(outcome(upload([5, 9]), upload([9, 5])).await, INVALID_ARGUMENT);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_compressed_call_is_only_replayed_to_the_same_bytes_and_is_never_told_to_use_a_new_key() {
-    let gzip = |path, body: &[u8]| call(path, &[GRPC[0], ("grpc-encoding", "gzip")], body.to_vec());
-    // The layer does not decompress, so any bytes do after the flag.
-    let (first, other) = (b"\x01\0\0\0\x03abc", b"\x01\0\0\0\x04wxyz");
-    assert_eq!(outcome(gzip("/pay", first), gzip("/pay", first)).await, REPLAYED);
-    assert_eq!(outcome(gzip("/pay", first), gzip("/pay", other)).await, ALREADY_EXISTS);
-    assert_eq!(outcome(gzip("/pay", first), gzip("/pay", &framed(&integer(1, 5)))).await, ALREADY_EXISTS);
-    assert_eq!(outcome(gzip("/pay", first), gzip("/refund", first)).await, INVALID_ARGUMENT);
+/// Returns a call with one message that has the flag for compression.
+fn flagged(encoding: &str, message: &[u8]) -> Request {
+    call("/pay", &[GRPC[0], ("grpc-encoding", encoding)], [&[1], &framed(message)[1..]].concat())
+}
 
-    let identity =
-        |cents| call("/pay", &[GRPC[0], ("grpc-encoding", "identity")], framed(&integer(1, cents)));
-    assert_eq!(outcome(identity(5), identity(9)).await, INVALID_ARGUMENT);
+fn compressed(encoding: &str, message: &[u8]) -> Request {
+    let mut sent = Vec::new();
+    match encoding {
+        "gzip" => GzEncoder::new(message, Compression::fast()).read_to_end(&mut sent).unwrap(),
+        _ => ZlibEncoder::new(message, Compression::fast()).read_to_end(&mut sent).unwrap(),
+    };
+    flagged(encoding, &sent)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_compressed_call_is_compared_by_its_content() {
+    for encoding in ["gzip", "deflate"] {
+        let pay = |cents, labels| compressed(encoding, &payment(cents, labels));
+        let reordered = reordered_labels()[0];
+        assert_eq!(outcome(pay(500, &LABELS), pay(500, &LABELS)).await, REPLAYED, "{encoding}");
+        assert_eq!(outcome(pay(500, &LABELS), pay(500, &reordered)).await, ALREADY_EXISTS, "{encoding}");
+        assert_eq!(outcome(pay(500, &LABELS), pay(900, &LABELS)).await, INVALID_ARGUMENT, "{encoding}");
+        let uncompressed = grpc(&payment(500, &reordered));
+        assert_eq!(outcome(pay(500, &LABELS), uncompressed).await, ALREADY_EXISTS, "{encoding}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_that_the_layer_cannot_decompress_is_only_replayed_to_the_same_bytes() {
+    // An unknown compression, and invalid data.
+    for encoding in ["zstd", "gzip", "identity"] {
+        let pay = |message| flagged(encoding, message);
+        assert_eq!(outcome(pay(b"abc"), pay(b"abc")).await, REPLAYED, "{encoding}");
+        assert_eq!(outcome(pay(b"abc"), pay(b"wxyz")).await, ALREADY_EXISTS, "{encoding}");
+    }
+    // The layer stops decompressing at `max_request_bytes`, so it never sees the difference.
+    let huge = |cents| compressed("gzip", &[field(4, vec![b'a'; 3 << 20]), integer(1, cents)].concat());
+    assert_eq!(outcome(huge(5), huge(9)).await, ALREADY_EXISTS);
 }
 
 #[tokio::test(start_paused = true)]
