@@ -51,9 +51,9 @@ impl InnerLocks {
         self.deferred.lock().unwrap_or_else(PoisonError::into_inner).push(finish);
     }
 
-    /// Finishes the inner attributes from the innermost outwards, and then the one with `once`.
+    /// Finishes the inner attributes from the innermost outwards, and the one with `once`.
     pub fn finish(&self, guard: LockGuard, result: Option<String>) -> Finish {
         let inner = take(&mut *self.deferred.lock().unwrap_or_else(PoisonError::into_inner));
-        guard.finish_once_after(inner, result)
+        guard.finish_once_with(inner, result)
     }
 }
