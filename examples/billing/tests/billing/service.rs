@@ -21,7 +21,7 @@ pub(crate) const BASIC: i64 = 1000;
 pub(crate) const PRO: i64 = 3000;
 
 /// How long a test waits for a condition.
-pub(crate) const EVENTUALLY: Duration = Duration::from_secs(180);
+pub(crate) const EVENTUALLY: Duration = Duration::from_mins(3);
 
 pub(crate) struct Service {
     pub(crate) provider: Provider,
