@@ -34,7 +34,7 @@ async fn begin(pooler: &PgBouncer) -> Client {
     client
 }
 
-/// Runs the manual's `close_month` once for each client, with a separate key, and returns the errors.
+/// Locks after `begin` once for each client, with a separate key, and returns the errors.
 ///
 /// No client requests its lock before the transactions have filled the pool.
 async fn close_month(server: &PostgresServer, pooler: &PgBouncer, locks: &LockManager) -> Vec<LockError> {
