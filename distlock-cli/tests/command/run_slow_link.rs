@@ -4,7 +4,7 @@ use std::{process::Stdio, time::Duration};
 
 use futures_util::future::join_all;
 use test_support::{Gate, RedisCluster, RedisServer, Watched};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::process::{Running, distlock_at};
 
@@ -14,17 +14,26 @@ const REPLY_DELAY: Duration = Duration::from_millis(1200);
 /// Runs one job for each URL and its flags, and delays the replies for `upload` once all have started. Returns the exit
 /// status and the messages of each.
 async fn upload_through(gates: &[&Gate], upload: Duration, jobs: &[(String, &str)]) -> Vec<(i32, String)> {
+    let mut started = start(jobs).await;
+    let set_delay = |delay| gates.iter().for_each(|gate| gate.delay_replies(delay));
+    set_delay(REPLY_DELAY);
+    // A job's output only ends if the job is killed.
+    let _ = timeout(upload, join_all(started.iter_mut().map(|job| job.line_within(2 * upload)))).await;
+    set_delay(Duration::ZERO);
+    finish(started).await
+}
+
+async fn start(jobs: &[(String, &str)]) -> Vec<Running> {
     let mut started = Vec::new();
     for (number, (url, flags)) in jobs.iter().enumerate() {
         let line = format!("run backup:{number} --wait 20s {flags} -- sh -c");
         let arguments: Vec<_> = line.split_whitespace().chain(["echo ready; exec cat"]).collect();
         started.push(Running::start(distlock_at(url, &arguments).stdin(Stdio::piped())).await);
     }
-    let set_delay = |delay| gates.iter().for_each(|gate| gate.delay_replies(delay));
-    set_delay(REPLY_DELAY);
-    // A job's output only ends if the job is killed.
-    let _ = timeout(upload, join_all(started.iter_mut().map(|job| job.line_within(2 * upload)))).await;
-    set_delay(Duration::ZERO);
+    started
+}
+
+async fn finish(mut started: Vec<Running>) -> Vec<(i32, String)> {
     join_all(started.iter_mut().map(async |job| {
         drop(job.child.stdin.take());
         job.exited().await
@@ -49,6 +58,23 @@ async fn a_job_finishes_wherever_its_ttl_is_set() {
     let jobs = [("", ""), ("?ttl=20s", ""), ("?ttl=3s", "--ttl 20s")]
         .map(|(query, flags)| (format!("redis://{}/{query}", address(&gate)), flags));
     let ended = upload_through(&[&gate], Duration::from_secs(30), &jobs).await;
+    assert!(ended.iter().all(|(status, _)| *status == 0), "{ended:?}");
+}
+
+/// The longer timeout also delays the detection of a dead connection.
+#[tokio::test]
+async fn a_job_outlasts_its_ttl_after_a_silently_dropped_connection_or_a_freeze_of_10_s() {
+    let (dropping, freezing) = (RedisServer::start(), RedisServer::start());
+    let gate = Gate::to(dropping.port());
+    let jobs = start(&[(format!("redis://{}", address(&gate)), ""), (freezing.url(), "")]).await;
+    // Both faults begin just before the first renewal, when the least is left of the lease.
+    sleep(Duration::from_secs(9)).await;
+    gate.strand_clients();
+    freezing.pause();
+    sleep(Duration::from_secs(10)).await;
+    freezing.resume();
+    sleep(Duration::from_secs(12)).await;
+    let ended = finish(jobs).await;
     assert!(ended.iter().all(|(status, _)| *status == 0), "{ended:?}");
 }
 
