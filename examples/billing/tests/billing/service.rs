@@ -11,7 +11,7 @@ use std::{
 
 use reqwest::{Client, StatusCode};
 use serde_json::{Value, json};
-use sqlx::{PgPool, query, query_as, query_scalar};
+use sqlx::{PgPool, PgTransaction, query, query_as, query_scalar};
 use test_support::{PostgresServer, TempDir, eventually, free_port};
 use tokio::{net::TcpStream, time::sleep};
 
@@ -122,6 +122,13 @@ impl Service {
     pub(crate) async fn price_of(&self, customer: i64) -> i64 {
         let select = query_scalar("SELECT price FROM subscriptions WHERE customer = $1");
         select.bind(customer).fetch_one(&self.db).await.unwrap()
+    }
+
+    /// Commits a transaction as soon as another one waits for it.
+    pub(crate) async fn commit_once_it_blocks(&self, transaction: PgTransaction<'_>) {
+        let is_blocked = "SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted)";
+        eventually(EVENTUALLY, async || query_scalar(is_blocked).fetch_one(&self.db).await.unwrap()).await;
+        transaction.commit().await.unwrap();
     }
 
     pub(crate) async fn wait_for_provider(&self, condition: impl Fn(&Log) -> bool) {
