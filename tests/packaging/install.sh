@@ -11,6 +11,7 @@ scratch=$repository/target/install
 snapshot=$scratch/distlock-install-check
 old_tokio=1.47.1
 old_redis=1.0.1
+old_hyper=1.7.0
 
 fail() {
     echo "install.sh: $1" >&2
@@ -68,7 +69,7 @@ first_block rust,no_run <"$repository/README.md" >src/main.rs
 cargo generate-lockfile --quiet
 # Newer versions of these two crates require a newer tokio.
 cargo update hyper-util --precise 0.1.16
-cargo update hyper --precise 1.7.0
+cargo update hyper --precise "$old_hyper"
 cargo update redis --precise "$old_redis"
 cargo update tokio --precise "$old_tokio"
 
@@ -139,4 +140,9 @@ grep -F 'due to 1 previous error' "$scratch/errors"
 
 # The manual enables features without repeating the URL, so Cargo has to keep the source that the README gave it.
 commands=$(grep -h '^cargo add .*distlock' "$repository"/docs/*.md | with_snapshot)
+# The layers need a newer hyper, which takes the same remedy.
+! bash -euxc "$commands" 2>"$scratch/errors" || fail "Cargo accepted hyper $old_hyper for the layers"
+# shellcheck disable=SC2016
+grep -F 'failed to select a version for `hyper`' "$scratch/errors" || fail "$(cat "$scratch/errors")"
+cargo update hyper
 bash -euxc "$commands"
