@@ -32,7 +32,7 @@ impl Backoff {
     /// Returns the current delay, and doubles the next one.
     pub(crate) fn next_delay(&mut self) -> Duration {
         let full = self.next;
-        self.next = (full * 2).min(self.longest);
+        self.next = full.saturating_mul(2).min(self.longest);
         if self.jitter == 0.0 { full } else { full.mul_f64(1.0 - self.jitter * sys::fraction()) }
     }
 }

@@ -36,6 +36,7 @@ mod dropped_guards;
 mod events;
 pub(crate) mod fixture;
 mod hot_key;
+mod jobs;
 mod kinds;
 mod large_semaphores;
 mod lock_delay;

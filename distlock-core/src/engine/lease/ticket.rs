@@ -142,7 +142,11 @@ impl TicketState {
 
     /// Returns whether the library will store the completion record, outside the user's transaction.
     pub(crate) fn has_separate_record(&self) -> bool {
-        !self.expects_commit_done.load(Relaxed) && !matches!(*self.recorder.lock(), Recorder::Transaction(_))
+        !self.expects_commit_done.load(Relaxed) && !self.is_record_left_to_transaction()
+    }
+
+    pub(crate) fn is_record_left_to_transaction(&self) -> bool {
+        matches!(*self.recorder.lock(), Recorder::Transaction(_))
     }
 
     pub(crate) fn leave_record_to_transaction(&self, progress: Progress) {
