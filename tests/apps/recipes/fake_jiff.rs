@@ -21,6 +21,11 @@ impl Timestamp {
     }
 }
 
+/// Sets the wall clock.
+pub(super) fn set(time: &str) {
+    ORIGIN.set((time.parse().unwrap(), Instant::now()));
+}
+
 /// Advances the wall clock but not tokio's clock, as a suspend does on Linux.
 pub(super) fn suspend(duration: Duration) {
     ORIGIN.set((Timestamp::now() + duration, Instant::now()));

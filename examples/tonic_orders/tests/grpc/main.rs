@@ -15,6 +15,7 @@ use tonic_types::StatusExt;
 
 mod disconnects;
 mod frames;
+mod jobs;
 mod layer;
 mod retries;
 mod uploads;

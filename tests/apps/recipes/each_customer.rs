@@ -1,0 +1,143 @@
+//! The recipe for each customer of `docs/jobs.md`, with its rows in PostgreSQL and its lock on Redis.
+
+use std::{
+    cell::{Cell, RefCell},
+    future::pending,
+    time::Duration,
+};
+
+use distlock::{LockManager, with_manager};
+use test_support::{PostgresServer, RedisServer, eventually};
+use tokio::time::sleep;
+
+use super::instance::EVENTUALLY;
+
+include!("short/each_customer.rs");
+
+const CUSTOMERS: i64 = 500;
+const BAD: i64 = 6;
+
+#[derive(Clone, Copy)]
+enum Fault {
+    None,
+    Error,
+    Panic,
+    Hang,
+}
+
+thread_local! {
+    static WEEK: Cell<i64> = const { Cell::new(1) };
+    /// What happens to the report of the customer `BAD`.
+    static FAULT: Cell<Fault> = const { Cell::new(Fault::None) };
+    static FAULTS: Cell<u32> = const { Cell::new(0) };
+    static MAILED: RefCell<Vec<i64>> = const { RefCell::new(Vec::new()) };
+}
+
+async fn send_report(id: i64, due: i64) -> Result<(), BoxError> {
+    assert_eq!(due, WEEK.get());
+    FAULTS.set(FAULTS.get() + u32::from(id == BAD && !matches!(FAULT.get(), Fault::None)));
+    match FAULT.get() {
+        Fault::Error if id == BAD => return Err("the mailer has rejected the address".into()),
+        Fault::Panic if id == BAD => panic!("a bad row"),
+        Fault::Hang if id == BAD => pending().await,
+        _ => MAILED.with_borrow_mut(|mailed| mailed.push(id)),
+    }
+    sleep(Duration::from_millis(1)).await;
+    Ok(())
+}
+
+struct Service {
+    data: PostgresServer,
+    redis: RedisServer,
+    db: PgPool,
+}
+
+impl Service {
+    async fn new() -> Self {
+        let data = PostgresServer::start();
+        data.execute("CREATE TABLE customers (id bigint PRIMARY KEY)").await;
+        data.execute(&format!("INSERT INTO customers SELECT generate_series(1, {CUSTOMERS})")).await;
+        let (_, columns) = include_str!("short/each_customer.rs").split_once("// ").unwrap();
+        data.execute(columns.lines().next().unwrap()).await;
+        Self { db: PgPool::connect(&data.url()).await.unwrap(), data, redis: RedisServer::start() }
+    }
+
+    async fn start_instance(&self) -> LockManager {
+        let (locks, db) =
+            (LockManager::connect(self.redis.url_with_long_timeouts()).await.unwrap(), self.db.clone());
+        let job = move || {
+            let db = db.clone();
+            async move { send_reports(&db, WEEK.get()).await }
+        };
+        with_manager(locks.clone(), async { locks.spawn_loop(Duration::from_millis(50), job) }).await;
+        locks
+    }
+
+    /// Waits until `count` customers are served, and the loops have called the job a few more times. Returns who was mailed.
+    async fn mailed_once_served(&self, count: i64) -> Vec<i64> {
+        let served = format!("SELECT count(*) FROM customers WHERE served = {}", WEEK.get());
+        let served = async || {
+            sqlx::query_scalar::<_, i64>(sqlx::AssertSqlSafe(&*served)).fetch_one(&self.db).await.unwrap()
+        };
+        eventually(4 * EVENTUALLY, async || served().await == count).await;
+        let before = self.redis.calls(&["set"]).await;
+        eventually(EVENTUALLY, async || self.redis.calls(&["set"]).await >= before + 6).await;
+        let mut mailed = MAILED.take();
+        mailed.sort_unstable();
+        mailed
+    }
+}
+
+async fn wait_for_mails(count: usize) {
+    eventually(EVENTUALLY, async || MAILED.with_borrow(Vec::len) >= count).await;
+}
+
+fn all_but_bad() -> Vec<i64> {
+    (1..=CUSTOMERS).filter(|&id| id != BAD).collect()
+}
+
+#[tokio::test]
+async fn a_customer_that_fails_or_panics_delays_nobody_and_is_retried_later() {
+    let service = Service::new().await;
+    FAULT.set(Fault::Error);
+    let _instances = [service.start_instance().await, service.start_instance().await];
+    for (week, fault) in [(1, Fault::Error), (2, Fault::Panic)] {
+        WEEK.set(week);
+        FAULT.set(fault);
+        assert_eq!(service.mailed_once_served(CUSTOMERS - 1).await, all_but_bad());
+        assert_eq!(FAULTS.take(), 1);
+
+        FAULT.set(Fault::None);
+        service.data.execute("UPDATE customers SET retry_at = retry_at - interval '10 min'").await;
+        assert_eq!(service.mailed_once_served(CUSTOMERS).await, [BAD]);
+    }
+}
+
+#[tokio::test]
+async fn the_next_instance_gets_past_a_customer_that_hangs() {
+    let service = Service::new().await;
+    FAULT.set(Fault::Hang);
+    let old = service.start_instance().await;
+    eventually(EVENTUALLY, async || FAULTS.get() == 1).await;
+    service.start_instance().await;
+    old.drain(Duration::ZERO).await;
+    assert_eq!(service.mailed_once_served(CUSTOMERS - 1).await, all_but_bad());
+}
+
+#[tokio::test]
+async fn a_deployment_and_losses_of_the_lock_servers_data_repeat_and_omit_nothing() {
+    let service = Service::new().await;
+    let old = service.start_instance().await;
+    wait_for_mails(50).await;
+    let _instances = [service.start_instance().await, service.start_instance().await];
+    old.drain(EVENTUALLY).await;
+    assert!(MAILED.with_borrow(Vec::len) < 500, "the drain has waited for the whole run");
+    wait_for_mails(200).await;
+    service.redis.command::<()>(&["FLUSHALL"]).await;
+    let mut mailed = service.mailed_once_served(CUSTOMERS).await;
+    assert_eq!(mailed, Vec::from_iter(1..=CUSTOMERS));
+
+    service.redis.command::<()>(&["FLUSHALL"]).await;
+    mailed = service.mailed_once_served(CUSTOMERS).await;
+    assert_eq!(mailed, [0; 0]);
+}
