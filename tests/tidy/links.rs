@@ -9,12 +9,13 @@ use std::{
 use crate::{INDEX, manual, none, root, text};
 
 /// The pages outside the manual whose links are checked.
-const OTHER_PAGES: [&str; 8] = [
+const OTHER_PAGES: [&str; 9] = [
     "examples/README.md",
     "README.md",
     "CHANGELOG.md",
     "CONTRIBUTING.md",
     "DESIGN.md",
+    "RELEASING.md",
     "SECURITY.md",
     "distlock-cli/README.md",
     "distlock-macros/attribute.md",
