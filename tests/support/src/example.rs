@@ -7,7 +7,7 @@ use std::process::Command;
 ///
 /// # Panics
 ///
-/// If the example was not built: `cargo test` builds the examples, `cargo test --test name` does not.
+/// If the example was not built. `./test.sh` and `cargo test` build the examples, but `cargo test --test name` does not.
 pub fn example(name: &str) -> Command {
     let test = std::env::current_exe().expect("the path of this test");
     // The test is in `deps`, beside `examples`.
@@ -15,7 +15,7 @@ pub fn example(name: &str) -> Command {
     let path = profile.join("examples").join(name);
     assert!(
         path.exists(),
-        "{} is missing: `cargo test` builds the examples, `cargo test --test name` does not",
+        "{} is missing; select tests with `./test.sh --test name`, which builds the examples",
         path.display()
     );
     let mut command = Command::new(path);
