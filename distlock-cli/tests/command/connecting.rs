@@ -1,6 +1,6 @@
-//! Credentials and certificates that are passed outside the URL.
+//! Credentials and certificates that are passed outside the URL, and the errors of a failed connection.
 
-use std::fs;
+use std::{fs, net::TcpListener};
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use test_support::{RedisServer, free_port};
@@ -170,4 +170,29 @@ async fn no_subcommand_shows_the_key_of_a_connection_string() {
             assert!(output.contains(advice) && !output.contains("hunter2"), "{output}");
         }
     }
+}
+
+#[tokio::test]
+async fn a_timeout_while_connecting_gives_its_advice_once() {
+    let silent = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").expect("a free port"));
+    let [one, other] = silent.each_ref().map(|listener| listener.local_addr().expect("its address"));
+    let mut repeated = Vec::new();
+    for server in [
+        format!("redis://{one}"),
+        format!("rediss://{one}"),
+        format!("redis-cluster://{one}"),
+        format!("redis-sentinel://{one},{other}/primary"),
+    ] {
+        let url = format!("{server}?response_timeout=100ms&connect_timeout=1s");
+        let outcome = outcome(&mut distlock_at(&url, &["ls"])).await;
+        assert!(
+            outcome.status == 69 && outcome.stderr.contains("`response_timeout`"),
+            "{url}: {}",
+            outcome.stderr
+        );
+        if outcome.stderr.matches("`response_timeout`").count() > 1 {
+            repeated.push(outcome.stderr);
+        }
+    }
+    assert!(repeated.is_empty(), "{repeated:#?}");
 }

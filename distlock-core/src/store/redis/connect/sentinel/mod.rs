@@ -192,7 +192,7 @@ impl Sentinels {
         let slow_lookup = self.slow_lookup();
         if let Some(slow_lookup) = &slow_lookup {
             reasons.push(slow_lookup.to_string());
-        } else if failed.iter().all(|error| error.kind() == StoreErrorKind::TimedOut) {
+        } else if failed.is_empty() || failed.iter().any(|error| error.kind() == StoreErrorKind::TimedOut) {
             reasons.push(StoreError::IS_IT_RUNNING.to_owned());
         }
         let detail =
@@ -315,6 +315,9 @@ fn classify_sentinel_error(error: RedisError) -> StoreError {
         let detail =
             "this server is not a sentinel; list the sentinels in the URL (their default port is 26379)";
         StoreError::new(StoreErrorKind::Unfit, detail)
+    } else if error.is_timeout() {
+        // The error of the whole vote gives the advice, once for all sentinels.
+        StoreError::timed_out()
     } else {
         classify(error)
     }
