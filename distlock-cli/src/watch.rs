@@ -15,7 +15,6 @@ use crate::{
     holder_text::{format_name, is_done},
     key_text::shown_key,
     locks::{Lock, Scanner, pause_after_reading},
-    text::age,
 };
 
 /// The maximum number of rows in a view. The totals still include every holder.
@@ -55,8 +54,7 @@ pub(crate) struct View {
     /// The rate of observed holder changes. Several hand-overs of a key between two scans count as one, and
     /// only the [`MAX_TRACKED_KEYS`] tracked keys are included.
     pub(crate) hand_overs_per_second: f64,
-    /// The longest known wait, among the first waiter of each key and the holders that were recently handed a
-    /// key.
+    /// The longest wait among the current waiters. The store does not report how long a holder has waited.
     pub(crate) longest_wait: Option<Duration>,
     /// The error, if the scan failed.
     pub(crate) error: Option<String>,
@@ -113,8 +111,6 @@ struct TrackedKey {
 struct Changes {
     at: Instant,
     hand_overs: usize,
-    /// The longest wait among the new holders.
-    longest_wait: Option<Duration>,
 }
 
 /// A scan in progress.
@@ -190,7 +186,7 @@ impl Watcher {
     fn begin<'a>(&mut self, filters: &'a [String], now: Instant) -> Scan<'a> {
         self.scan_number += 1;
         self.semaphore_pause = Duration::ZERO;
-        let changes = Changes { at: now, hand_overs: 0, longest_wait: None };
+        let changes = Changes { at: now, hand_overs: 0 };
         let filtered = filters.iter().map(|filter| Filtered { filter, rows: Vec::new(), matches: 0 });
         Scan {
             changes,
@@ -229,9 +225,6 @@ impl Watcher {
         let same = before.filter(|before| before.holder == id);
         if before.is_some() && same.is_none() {
             scan.changes.hand_overs += 1;
-            // `since` is when the owner requested the key. It got the key only just now, so the age
-            // approximates its wait.
-            scan.changes.longest_wait = scan.changes.longest_wait.max(holder.since.map(age));
         }
         let ttl = holder.remaining.max(same.and_then(|same| same.ttl));
         let tracked = TrackedKey { scan: self.scan_number, holder: id, ttl };
@@ -251,8 +244,6 @@ impl Watcher {
         self.keys.retain(|_, seen| seen.scan == scan_number);
         let mut counts = scan.counts;
         counts.hand_overs_per_second = self.rate(scan.changes);
-        let of_new_holders = self.changes.iter().filter_map(|changes| changes.longest_wait);
-        counts.longest_wait = counts.longest_wait.into_iter().chain(of_new_holders).max();
         let views = scan.filtered.into_iter().map(|mut filtered| {
             filtered.sort_and_truncate();
             View { rows: filtered.rows, matches: filtered.matches, ..counts.clone() }

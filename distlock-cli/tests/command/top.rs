@@ -28,6 +28,7 @@ async fn top_shows_holders_and_waiters_and_ends_with_q() {
     drop(held.child.stdin.take());
     screen.wait_for(|text| text.contains("waiters 0") && !text.contains("pod-7")).await;
     assert!(!screen.text().contains("hand-overs/s 0.0"), "{}", screen.text());
+    assert!(screen.text().contains("longest wait -"), "the new holder's age is no wait: {}", screen.text());
     screen.press("q").await;
     assert_eq!(screen.exited().await, 0);
     assert!(!screen.parser.screen().alternate_screen(), "the terminal is as it was");
