@@ -22,7 +22,7 @@ use crate::{
     holder_text::format_name,
     json::{holder, millis, unix_millis},
     key_text::shown_key,
-    locks::MAX_LISTED_HOLDERS,
+    locks::{Lock, MAX_LISTED_HOLDERS},
     text::printable,
     watch::{Row, Subject, View, Watcher, is_match},
 };
@@ -35,7 +35,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct Views {
     subject: Subject,
     by_filter: Mutex<HashMap<String, Entry>>,
-    new_filter: Notify,
+    /// Ends the pause between two scans.
+    scan_requested: Notify,
 }
 
 struct Entry {
@@ -52,18 +53,24 @@ pub(super) struct Snapshot {
 
 impl Views {
     pub(super) fn new(subject: Subject) -> Self {
-        Self { subject, by_filter: Mutex::default(), new_filter: Notify::new() }
+        Self { subject, by_filter: Mutex::default(), scan_requested: Notify::new() }
     }
 
     /// Returns the latest view for `filter`, or `None` until the first scan for that filter has finished.
     pub(super) fn latest(&self, filter: &str) -> Option<Snapshot> {
         let mut entries = self.entries();
         let entry = entries.entry(filter.to_lowercase()).or_insert_with(|| {
-            self.new_filter.notify_one();
+            // A new page or filter does not have to wait for the end of the pause.
+            self.request_scan();
             Entry { requested: Instant::now(), latest: None }
         });
         entry.requested = Instant::now();
         entry.latest.clone()
+    }
+
+    /// Starts a scan now, or as soon as the current scan has finished.
+    pub(super) fn request_scan(&self) {
+        self.scan_requested.notify_one();
     }
 
     /// Polls the locks or records forever, skipping the scan while no page is open.
@@ -80,8 +87,7 @@ impl Views {
                     }
                 }
             }
-            // A new page or filter does not have to wait for the end of the pause.
-            let _ = timeout(options.every + watcher.extra_pause(), self.new_filter.notified()).await;
+            let _ = timeout(options.every + watcher.extra_pause(), self.scan_requested.notified()).await;
         }
     }
 
@@ -114,7 +120,7 @@ fn to_json(servers: &str, options: &UiOptions, filter: &str, view: &View) -> Str
 }
 
 /// Converts a row to the JSON of its first holder, with the times of the whole row. A semaphore also gets a
-/// summary and the list of its holders. Of a large semaphore, only the first holders that match the filter are listed.
+/// summary and the list of its holders.
 fn row_to_json(Row { lock, ttl }: &Row, filter: &str) -> Value {
     let mut object = holder_to_json(lock.first());
     object["shown_key"] = shown_key(lock.key()).into();
@@ -125,11 +131,21 @@ fn row_to_json(Row { lock, ttl }: &Row, filter: &str) -> Value {
     if lock.is_semaphore() {
         object["summary"] = lock.format_holders().into();
         object["holder_count"] = lock.holders().len().into();
-        let is_small = lock.holders().len() <= MAX_LISTED_HOLDERS;
-        let listed = lock.holders().iter().filter(|holder| is_small || is_match(holder, filter));
-        object["holders"] = listed.take(MAX_LISTED_HOLDERS).map(holder_to_json).collect();
+        object["holders"] = listed_holders(lock, filter).into_iter().map(holder_to_json).collect();
     }
     object
+}
+
+/// Returns all holders of a small semaphore. Of a large one, returns the oldest holders that match the filter, because a
+/// stuck holder is among those.
+fn listed_holders<'a>(lock: &'a Lock, filter: &str) -> Vec<&'a Holder> {
+    let mut holders: Vec<_> = lock.holders().iter().collect();
+    if holders.len() > MAX_LISTED_HOLDERS {
+        holders.retain(|holder| is_match(holder, filter));
+        holders.sort_by_key(|holder| (holder.since.is_none(), holder.since));
+        holders.truncate(MAX_LISTED_HOLDERS);
+    }
+    holders
 }
 
 /// Converts a holder to JSON, with its name as `ls` prints it.

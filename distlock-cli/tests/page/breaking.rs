@@ -193,3 +193,58 @@ async fn a_successful_break_does_not_hide_the_failure_of_another() {
     browser.wait_to_see("failed to break the lock on first").await;
     browser.close().await;
 }
+
+#[tokio::test]
+async fn the_dialog_names_the_chosen_permit_with_its_age_and_lease() {
+    const LABELS: [&str; 2] = ["web-1:311", "backup-worker-7d9f8c6b5-x2k4q:1"];
+    let mut load = Load::start().await;
+    load.share("provider", 2, &LABELS).await;
+    let browser = Browser::start().await;
+    browser.open(&load.address).await;
+    for (width, height, is_phone) in [(1240, 600, false), (320, 640, true)] {
+        browser.emulate(width, height, is_phone, false).await;
+        browser.wait_to_see("2 held").await;
+        browser.click(".lock .break").await;
+        for (permit, label) in LABELS.iter().enumerate() {
+            browser.click(&format!("#confirm-permit option:nth-child({})", permit + 2)).await;
+            let sentence = format!(
+                r"/^provider is held by {label}, which has had permit {permit} for \d.*s \(lease \d.*s\)\.$/"
+            );
+            browser
+                .wait_for(&format!("{sentence}.test(document.querySelector('#confirm p').innerText)"))
+                .await;
+        }
+        let fits = "[...document.querySelectorAll('#confirm, #confirm p')].every((it) => it.scrollWidth <= it.clientWidth)";
+        assert_eq!(browser.eval(fits).await, true, "{width} px");
+        browser.click("#confirm button[value=no]").await;
+    }
+    browser.close().await;
+}
+
+#[tokio::test]
+async fn each_break_or_removal_starts_a_scan() {
+    let mut load = Load::start_with(&["--every", "1h", "--allow-break"]).await;
+    load.server.command::<()>(&["SET", "lock:report", "x"]).await;
+    load.complete("nightly", "web-1:311").await;
+    let browser = Browser::start().await;
+    browser.open(&load.address).await;
+    browser.wait_to_see("another library").await;
+    let confirm = async || {
+        browser.click(".break").await;
+        browser.click("#confirm-yes").await;
+    };
+
+    // This break fails, because the row is out of date.
+    load.server.command::<()>(&["DEL", "lock:report"]).await;
+    load.hold("report", "worker-2:91").await;
+    confirm().await;
+    browser.wait_to_see("worker-2:91").await;
+    confirm().await;
+    browser.wait_to_see("no locks are held").await;
+
+    browser.click("#subject option[value=records]").await;
+    browser.wait_to_see("nightly").await;
+    confirm().await;
+    browser.wait_to_see("no completion records").await;
+    browser.close().await;
+}

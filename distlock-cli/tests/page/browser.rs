@@ -159,24 +159,46 @@ impl Browser {
     }
 
     /// Taps a point of the screen several times, with 200 ms between the taps.
+    pub(crate) async fn tap(&self, point: [f64; 2], times: usize) {
+        self.tap_each(&vec![point; times], Duration::from_millis(200)).await;
+    }
+
+    /// Taps these points of the screen, one in each `interval`.
     ///
     /// The events carry the times at which a finger would make them, so a busy host cannot stretch the gesture.
-    pub(crate) async fn tap(&self, [x, y]: [f64; 2], times: u32) {
+    pub(crate) async fn tap_each(&self, points: &[[f64; 2]], interval: Duration) {
         self.devtools("Emulation.setTouchEmulationEnabled", json!({ "enabled": true })).await;
         self.as_gesture(async {
-            let start = SystemTime::now().duration_since(UNIX_EPOCH).expect("a clock").as_secs_f64();
-            for tap in 0..times {
-                for (kind, points, delay) in
-                    [("touchStart", json!([{ "x": x, "y": y }]), 0.0), ("touchEnd", json!([]), 0.1)]
-                {
-                    let timestamp = start + 0.2 * f64::from(tap) + delay;
-                    let event = json!({ "type": kind, "touchPoints": points, "timestamp": timestamp });
+            let mut time = unix_time();
+            for [x, y] in points {
+                for (kind, points) in [("touchStart", json!([{ "x": x, "y": y }])), ("touchEnd", json!([]))] {
+                    let event =
+                        json!({ "type": kind, "touchPoints": points, "timestamp": time.as_secs_f64() });
                     self.devtools("Input.dispatchTouchEvent", event).await;
-                    sleep(Duration::from_millis(100)).await;
+                    time += interval / 2;
+                    sleep(time.saturating_sub(unix_time())).await;
                 }
             }
             // The click follows its touch, and the next pause must start after it.
             self.eval("new Promise((done) => requestAnimationFrame(() => setTimeout(done)))").await;
+        })
+        .await;
+    }
+
+    /// Clicks a point with the mouse, presses the button again after 200 ms, and holds it down for a second.
+    pub(crate) async fn click_and_hold(&self, [x, y]: [f64; 2]) {
+        self.as_gesture(async {
+            let start = unix_time();
+            for (kind, ms) in
+                [("mousePressed", 0), ("mouseReleased", 100), ("mousePressed", 200), ("mouseReleased", 1_200)]
+            {
+                let time = start + Duration::from_millis(ms);
+                sleep(time.saturating_sub(unix_time())).await;
+                let event = json!({
+                    "type": kind, "x": x, "y": y, "button": "left", "clickCount": 1, "timestamp": time.as_secs_f64()
+                });
+                self.devtools("Input.dispatchMouseEvent", event).await;
+            }
         })
         .await;
     }
@@ -235,6 +257,10 @@ impl Drop for Browser {
     fn drop(&mut self) {
         let _ = std::fs::remove_dir_all(&self.profile);
     }
+}
+
+fn unix_time() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).expect("a clock")
 }
 
 async fn send(client: &Client, method: Method, address: &str, body: Option<&Value>) -> Value {

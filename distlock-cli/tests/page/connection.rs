@@ -3,7 +3,7 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use rustix::process::Signal;
-use test_support::eventually;
+use test_support::{RedisServer, eventually};
 use tokio::time::sleep;
 
 use crate::{SOON, browser::Browser, gateway::Gateway, load::Load};
@@ -97,5 +97,34 @@ async fn an_old_view_shows_its_age() {
     browser.open(&load.address).await;
     browser.wait_to_see("no locks are held").await;
     browser.wait_for(&format!("/updated .*s ago/.test(document.body.innerText) && {NO_WARNING}")).await;
+    browser.close().await;
+}
+
+#[tokio::test]
+async fn the_dimmed_list_keeps_its_scroll_position_open_semaphore_and_focus_while_redis_is_paused() {
+    const STATE: &str = "[scrollY, document.querySelectorAll('.lock').length, \
+        document.querySelector('details')?.open, document.activeElement.tagName]";
+    const IS_DIMMED: &str = "getComputedStyle(document.querySelector('main')).opacity < 1";
+    // With the default timeouts, a scan soon fails.
+    let mut load = Load::start_at(RedisServer::url, &["--every", "200ms"]).await;
+    load.hold_many().await;
+    load.share("order:150a", 2, &["web-1:311", "web-2:298"]).await;
+    let browser = Browser::start().await;
+    browser.open(&load.address).await;
+    browser.wait_for("document.querySelectorAll('.lock').length === 101").await;
+    browser.scroll_to("[data-key='order:150a']").await;
+    browser.click("summary").await;
+    browser.wait_to_see("permit 1: web-2:298").await;
+    let before = browser.eval(STATE).await;
+    assert!(before[0].as_f64() > Some(0.0) && before[3] == "SUMMARY", "{before}");
+
+    load.server.pause();
+    browser.wait_to_see("lock store error").await;
+    assert_eq!(browser.eval(STATE).await, before);
+    assert_eq!(browser.eval(IS_DIMMED).await, true);
+    browser.wait_to_see("This list is out of date").await;
+    load.server.resume();
+    browser.wait_for(&format!("!({IS_DIMMED}) && !document.body.innerText.includes('out of date')")).await;
+    assert_eq!(browser.eval(STATE).await, before);
     browser.close().await;
 }

@@ -30,11 +30,16 @@ impl Load {
 
     /// Starts a server, and the page with these arguments.
     pub(crate) async fn start_with(arguments: &[&str]) -> Self {
+        Self::start_at(RedisServer::url_with_long_timeouts, arguments).await
+    }
+
+    /// Starts a server, and the page with this URL of the server and these arguments.
+    pub(crate) async fn start_at(url: fn(&RedisServer) -> String, arguments: &[&str]) -> Self {
         let server = RedisServer::start();
         let mut page = Command::new(env!("CARGO_BIN_EXE_distlock"))
             .args(["ui", "--listen", "127.0.0.1:0"])
             .args(arguments)
-            .env("DISTLOCK_URL", server.url_with_long_timeouts())
+            .env("DISTLOCK_URL", url(&server))
             .stdout(Stdio::piped())
             .kill_on_drop(true)
             .spawn()

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use serde_json::json;
+use tokio::time::sleep;
 
-use crate::{browser::Browser, load::Load};
+use crate::{SOON, browser::Browser, load::Load};
 
 /// Returns a JavaScript expression that selects the row of a key.
 fn row(key: &str) -> String {
@@ -198,12 +199,14 @@ async fn the_page_says_when_the_server_has_gone_and_goes_on() {
     browser.open(&load.address).await;
     browser.wait_for("document.querySelectorAll('.lock').length === 4").await;
     load.server.stop();
-    browser
-        .wait_for("document.querySelector('#status.bad')?.textContent.includes('lock store error') ?? false")
-        .await;
+    browser.wait_to_see("lock store error").await;
+    // A page that is opened now has no earlier list, and does not claim that no locks are held.
+    browser.reload().await;
+    browser.wait_to_see("lock store error").await;
+    browser.wait_to_see("127.0.0.1").await;
     assert_eq!(browser.eval("document.getElementById('holders').textContent").await, "-");
     load.server.restart();
-    browser.wait_for("document.querySelector('#status.bad') === null").await;
+    browser.wait_for("!document.body.innerText.includes('lock store error')").await;
     browser.close().await;
 }
 
@@ -266,7 +269,7 @@ async fn each_holder_of_a_semaphore_has_its_own_age_and_lease() {
 
 #[tokio::test]
 async fn the_dialog_and_the_row_say_that_they_list_only_some_holders() {
-    const NOTE: &str = "Only 64 of 70 holders are listed.";
+    const NOTE: &str = "Only 64 of 70 holders are listed, oldest first.";
     let load = Load::start().await;
     let (locks, mut guards) = (load.manager("web-1:311").await, Vec::new());
     for _ in 0..70 {
@@ -280,5 +283,56 @@ async fn the_dialog_and_the_row_say_that_they_list_only_some_holders() {
     browser.click("#confirm button[value=no]").await;
     browser.click(".lock summary").await;
     browser.wait_to_see(NOTE).await;
+    browser.close().await;
+}
+
+#[tokio::test]
+async fn a_large_semaphore_lists_its_oldest_holders() {
+    let load = Load::start().await;
+    let acquire = async |owner, count| {
+        // Ages are in whole milliseconds.
+        sleep(Duration::from_millis(2)).await;
+        let (locks, mut guards) = (load.manager(owner).await, Vec::new());
+        for _ in 0..count {
+            guards.push(locks.lock("provider").permits(70).wait(SOON).acquire().await.unwrap());
+        }
+        guards
+    };
+    let mut guards = acquire("stuck", 70).await;
+    for guard in guards.extract_if(.., |guard| guard.permit() != 67) {
+        guard.release().await.unwrap();
+    }
+    guards.extend(acquire("older", 69).await);
+    for guard in guards.extract_if(.., |guard| guard.permit() < 6) {
+        guard.release().await.unwrap();
+    }
+    guards.extend(acquire("newest", 6).await);
+
+    let browser = Browser::start().await;
+    browser.open(&load.address).await;
+    browser.wait_to_see("70 held").await;
+    browser.click(".lock summary").await;
+    let listed =
+        browser.eval("[...document.querySelectorAll('.permit')].map((item) => item.textContent)").await;
+    let listed: Vec<String> = serde_json::from_value(listed).unwrap();
+    assert_eq!((listed.len(), listed[0].as_str()), (64, "permit 67: stuck"));
+    assert!(listed[1..].iter().all(|holder| holder.ends_with("older")), "{listed:?}");
+    browser.close().await;
+}
+
+#[tokio::test]
+async fn the_age_of_a_new_holder_is_not_shown_as_a_wait() {
+    const TOTALS: &str = "['waiters', 'longest'].map((id) => document.getElementById(id).textContent)";
+    let load = Load::start().await;
+    let first = load.manager("web-1:311").await.lock("report").acquire().await.unwrap();
+    let waiter = tokio::spawn(load.manager("web-2:298").await.lock("report").wait_forever().acquire());
+    let browser = Browser::start().await;
+    browser.open(&load.address).await;
+    browser.wait_for(&format!("{TOTALS}[0] === '1' && {TOTALS}[1] !== '-'")).await;
+    first.release().await.unwrap();
+    let _second = waiter.await.unwrap().unwrap();
+    browser.wait_to_see("web-2:298").await;
+    browser.wait_for(&format!("{TOTALS}[0] === '0'")).await;
+    assert_eq!(browser.eval(TOTALS).await, json!(["0", "-"]));
     browser.close().await;
 }
