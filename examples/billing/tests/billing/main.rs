@@ -3,5 +3,7 @@
 
 mod failures;
 mod provider;
+mod provider_failures;
 mod requests;
 mod service;
+mod startup;

@@ -10,7 +10,8 @@ use axum::{
     Json, Router,
     extract::State,
     http::{HeaderMap, StatusCode},
-    routing::post,
+    response::{IntoResponse, Redirect, Response},
+    routing::{get, post},
 };
 use serde::Deserialize;
 use tokio::{net::TcpListener, time::sleep};
@@ -35,6 +36,18 @@ impl Request {
     }
 }
 
+/// A fault for all customers. A request that it rejects takes no money.
+#[derive(Clone, Copy)]
+pub(crate) enum Outage {
+    Status(StatusCode),
+    /// Responds with a 500, and saves that response under the idempotency key.
+    SavedErrors,
+    /// Redirects to a page that responds with a 200.
+    Maintenance,
+    /// Responds with a 429 after this many accepted requests in one second.
+    RateLimit(usize),
+}
+
 /// The provider's log, and the faults that a test has staged.
 #[derive(Default)]
 pub(crate) struct Log {
@@ -44,6 +57,8 @@ pub(crate) struct Log {
     is_accepted: HashMap<String, bool>,
     pub(crate) most_calls: usize,
     pub(crate) most_renewals: usize,
+    /// Counts the requests that were rejected at once, which are not in `requests`.
+    pub(crate) rejections: usize,
 
     /// How long a response takes. A change also applies to the open requests.
     pub(crate) latency: Duration,
@@ -52,6 +67,11 @@ pub(crate) struct Log {
     pub(crate) failing: HashSet<i64>,
     /// These customers are charged, but the response is held back.
     pub(crate) held: HashSet<i64>,
+    /// These customers are not charged, and the response is a 500.
+    pub(crate) rejected: HashSet<i64>,
+    /// The keys whose saved 500 is replayed.
+    pub(crate) saved_errors: HashSet<String>,
+    pub(crate) outage: Option<Outage>,
 }
 
 impl Log {
@@ -77,6 +97,27 @@ impl Log {
     pub(crate) fn open(&self) -> impl Iterator<Item = &Request> {
         self.requests.iter().filter(|request| request.is_open)
     }
+
+    fn reject(&mut self, key: &str, charge: Charge) -> Option<Response> {
+        let is_recent = |request: &&Request| request.arrived.elapsed() < Duration::from_secs(1);
+        let response = match self.outage {
+            Some(Outage::Status(status)) => status.into_response(),
+            Some(Outage::SavedErrors) => {
+                self.saved_errors.insert(key.to_owned());
+                StatusCode::INTERNAL_SERVER_ERROR.into_response()
+            }
+            Some(Outage::Maintenance) => Redirect::to("/maintenance").into_response(),
+            Some(Outage::RateLimit(limit)) if self.requests.iter().filter(is_recent).count() >= limit => {
+                StatusCode::TOO_MANY_REQUESTS.into_response()
+            }
+            _ if self.saved_errors.contains(key) || self.rejected.contains(&charge.customer) => {
+                StatusCode::INTERNAL_SERVER_ERROR.into_response()
+            }
+            _ => return None,
+        };
+        self.rejections += 1;
+        Some(response)
+    }
 }
 
 #[derive(Clone)]
@@ -90,7 +131,9 @@ impl Provider {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let provider =
             Self { url: format!("http://{}", listener.local_addr().unwrap()), log: Arc::default() };
-        let router = Router::new().route("/", post(charge)).with_state(provider.clone());
+        let router =
+            Router::new().route("/", post(charge)).route("/maintenance", get("We will be back soon."));
+        let router = router.with_state(provider.clone());
         tokio::spawn(axum::serve(listener, router).into_future());
         provider
     }
@@ -144,11 +187,15 @@ async fn charge(
     State(provider): State<Provider>,
     headers: HeaderMap,
     Json(charge): Json<Charge>,
-) -> StatusCode {
-    let request = provider.receive(headers["idempotency-key"].to_str().unwrap(), charge);
+) -> Response {
+    let key = headers["idempotency-key"].to_str().unwrap();
+    if let Some(rejection) = provider.log().reject(key, charge) {
+        return rejection;
+    }
+    let request = provider.receive(key, charge);
     loop {
         if let Some(status) = request.response() {
-            return status;
+            return status.into_response();
         }
         sleep(Duration::from_millis(10)).await;
     }

@@ -12,7 +12,7 @@ use std::{
 use reqwest::{Client, StatusCode};
 use serde_json::{Value, json};
 use sqlx::{PgPool, PgTransaction, query, query_as, query_scalar};
-use test_support::{PostgresServer, TempDir, eventually, free_port};
+use test_support::{PostgresServer, RedisServer, TempDir, eventually, free_port};
 use tokio::{net::TcpStream, time::sleep};
 
 use crate::provider::{Charge, Log, Provider};
@@ -41,6 +41,19 @@ impl Service {
         let http = Client::builder().no_proxy().timeout(Duration::from_secs(30)).build().unwrap();
         let provider = Provider::start().await;
         Self { provider, db, locks_url, postgres, directory: TempDir::new(), http }
+    }
+
+    pub(crate) async fn on_redis() -> (RedisServer, Self) {
+        let redis = RedisServer::start();
+        let service = Self::new(redis.url_with_long_timeouts()).await;
+        (redis, service)
+    }
+
+    /// Keeps the locks in the service's own database.
+    pub(crate) async fn on_postgres() -> Self {
+        let mut service = Self::new(String::new()).await;
+        service.locks_url = format!("{}?connect_timeout=4&response_timeout=4s", service.postgres.url());
+        service
     }
 
     pub(crate) async fn subscribe(&self, customers: impl IntoIterator<Item = i64>, price: i64) {
@@ -124,10 +137,19 @@ impl Service {
         select.bind(customer).fetch_one(&self.db).await.unwrap()
     }
 
-    /// Commits a transaction as soon as another one waits for it.
-    pub(crate) async fn commit_once_it_blocks(&self, transaction: PgTransaction<'_>) {
+    pub(crate) async fn customers_with(&self, status: &str) -> Vec<i64> {
+        let select = query_scalar("SELECT DISTINCT customer FROM charges WHERE status = $1 ORDER BY 1");
+        select.bind(status).fetch_all(&self.db).await.unwrap()
+    }
+
+    pub(crate) async fn wait_for_a_blocked_statement(&self) {
         let is_blocked = "SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted)";
         eventually(EVENTUALLY, async || query_scalar(is_blocked).fetch_one(&self.db).await.unwrap()).await;
+    }
+
+    /// Commits a transaction as soon as another one waits for it.
+    pub(crate) async fn commit_once_it_blocks(&self, transaction: PgTransaction<'_>) {
+        self.wait_for_a_blocked_statement().await;
         transaction.commit().await.unwrap();
     }
 
@@ -135,8 +157,8 @@ impl Service {
         eventually(EVENTUALLY, || ready(condition(&self.provider.log()))).await;
     }
 
-    /// Waits until each paying customer is renewed, and no charge is pending. Customers who sign up after the
-    /// monthly run has started are not renewed, so the tests give those numbers from 1,000.
+    /// Waits until each paying customer is renewed, and no charge is pending. Customers who keep signing up
+    /// during a test have numbers from 1,000, and this does not wait for their renewals.
     pub(crate) async fn wait_for_the_jobs(&self) {
         let is_idle = "
             SELECT NOT EXISTS (SELECT FROM charges WHERE status = 'pending') AND NOT EXISTS (
