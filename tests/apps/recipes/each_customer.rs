@@ -3,10 +3,9 @@
 use std::{
     cell::{Cell, RefCell},
     future::pending,
-    time::Duration,
 };
 
-use distlock::{LockManager, with_manager};
+use distlock::with_manager;
 use test_support::{PostgresServer, RedisServer, eventually};
 use tokio::time::sleep;
 
@@ -31,6 +30,11 @@ thread_local! {
     static FAULT: Cell<Fault> = const { Cell::new(Fault::None) };
     static FAULTS: Cell<u32> = const { Cell::new(0) };
     static MAILED: RefCell<Vec<i64>> = const { RefCell::new(Vec::new()) };
+}
+
+#[expect(clippy::unnecessary_wraps, reason = "the page's signature")]
+fn latest(_schedule: &str) -> Result<i64, BoxError> {
+    Ok(WEEK.get())
 }
 
 async fn send_report(id: i64, due: i64) -> Result<(), BoxError> {
@@ -59,6 +63,7 @@ impl Service {
         data.execute(&format!("INSERT INTO customers SELECT generate_series(1, {CUSTOMERS})")).await;
         let (_, columns) = include_str!("short/each_customer.rs").split_once("// ").unwrap();
         data.execute(columns.lines().next().unwrap()).await;
+        data.execute("UPDATE customers SET served = 0").await;
         Self { db: PgPool::connect(&data.url()).await.unwrap(), data, redis: RedisServer::start() }
     }
 
@@ -140,4 +145,56 @@ async fn a_deployment_and_losses_of_the_lock_servers_data_repeat_and_omit_nothin
     service.redis.command::<()>(&["FLUSHALL"]).await;
     mailed = service.mailed_once_served(CUSTOMERS).await;
     assert_eq!(mailed, [0; 0]);
+}
+
+#[tokio::test]
+async fn a_new_customer_starts_with_the_next_period() {
+    let service = Service::new().await;
+    WEEK.set(jiff::Timestamp::now().as_second() - 60);
+    service.data.execute("DELETE FROM customers WHERE id > 2; INSERT INTO customers (id) VALUES (3)").await;
+    let locks = LockManager::connect(service.redis.url_with_long_timeouts()).await.unwrap();
+    with_manager(locks.clone(), async { start_reports(&locks, service.db.clone()) }).await;
+    wait_for_mails(2).await;
+    locks.drain(EVENTUALLY).await;
+    let run_job =
+        async || with_manager(LockManager::in_memory(), send_reports(&service.db, WEEK.get())).await.unwrap();
+    run_job().await;
+    assert_eq!(MAILED.take().len(), 2);
+    WEEK.set(WEEK.get() + 7 * 24 * 3600);
+    run_job().await;
+    assert_eq!(MAILED.take().len(), 3);
+}
+
+/// The page describes this variant in a sentence.
+mod every_period {
+    use std::{cell::RefCell, future::ready};
+
+    use super::{BoxError, LockManager, PgPool, Service, distributed_lock, query, with_manager};
+
+    include!("short/every_period.rs");
+
+    thread_local! {
+        static INVOICES: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
+    }
+
+    fn send_report(_id: i64, due: i64) -> impl Future<Output = Result<(), BoxError>> {
+        INVOICES.with_borrow_mut(|sent| sent.push(jiff::Timestamp::from_second(due).unwrap().to_string()));
+        ready(Ok(()))
+    }
+
+    #[tokio::test]
+    async fn each_missed_month_gets_one_invoice_with_its_own_key() {
+        let service = Service::new().await;
+        let seconds = |time: &str| time.parse::<jiff::Timestamp>().unwrap().as_second();
+        service.data.execute("DELETE FROM customers WHERE id > 1").await;
+        service
+            .data
+            .execute(&format!("UPDATE customers SET served = {}", seconds("2026-02-14T12:00Z")))
+            .await;
+        for _ in 0..2 {
+            let job = send_invoices(&service.db, seconds("2026-05-01T02:00Z"));
+            with_manager(LockManager::in_memory(), job).await.unwrap();
+        }
+        assert_eq!(INVOICES.take(), ["2026-03-01T03:00:00Z", "2026-04-01T02:00:00Z", "2026-05-01T02:00:00Z"]);
+    }
 }

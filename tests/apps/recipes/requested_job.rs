@@ -134,3 +134,20 @@ async fn a_deployment_resumes_a_sync_after_its_step() {
     service.wait_until_finished().await;
     wait_for_pages(&[0, 1, 2]).await;
 }
+
+#[tokio::test]
+async fn two_holders_after_a_loss_of_the_lock_servers_data_skip_no_page() {
+    let mut service = Service::new().await;
+    service.start_instance().await;
+    service.request(1).await;
+    wait_for_pages(&[0]).await;
+    service.store = MemoryStore::new();
+    service.start_instance().await;
+    service.pass_a_minute().await;
+    wait_for_pages(&[0, 0]).await;
+    // The first holder can be cancelled in page 1, so the second holder must not move past that page.
+    finish_steps(1);
+    wait_for_pages(&[0, 0, 1]).await;
+    finish_steps(1);
+    wait_for_pages(&[0, 0, 1, 1]).await;
+}

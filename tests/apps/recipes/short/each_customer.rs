@@ -1,9 +1,18 @@
-use distlock::distributed_lock;
+use std::time::Duration;
+
+use distlock::{LockManager, distributed_lock};
 use sqlx::{PgPool, query, query_scalar};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-// ALTER TABLE customers ADD served bigint DEFAULT 0, ADD retry_at timestamptz DEFAULT now()
+fn start_reports(locks: &LockManager, db: PgPool) {
+    locks.spawn_loop(Duration::from_secs(30), move || {
+        let db = db.clone();
+        async move { send_reports(&db, latest("0 8 * * MON")?).await }
+    });
+}
+
+// ALTER TABLE customers ADD served bigint DEFAULT extract(epoch FROM now()), ADD retry_at timestamptz DEFAULT now()
 #[distributed_lock(key = "reports", on_busy = skip, max_hold = "1h")]
 async fn send_reports(db: &PgPool, due: i64) -> Result<(), BoxError> {
     // Setting the retry time first also gets past a customer that makes the job panic or hang.
