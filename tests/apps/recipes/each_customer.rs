@@ -140,7 +140,7 @@ async fn a_deployment_and_losses_of_the_lock_servers_data_repeat_and_omit_nothin
     wait_for_mails(200).await;
     service.redis.command::<()>(&["FLUSHALL"]).await;
     let mut mailed = service.mailed_once_served(CUSTOMERS).await;
-    assert_eq!(mailed, Vec::from_iter(1..=CUSTOMERS));
+    assert_eq!(mailed, (1..=CUSTOMERS).collect::<Vec<_>>());
 
     service.redis.command::<()>(&["FLUSHALL"]).await;
     mailed = service.mailed_once_served(CUSTOMERS).await;

@@ -116,7 +116,7 @@ async fn tenants_that_always_fail_do_not_stop_the_others() {
     finish_steps(100);
     service.start_instance().await;
     service.wait_until_finished().await;
-    assert_eq!(FAILURES.take(), Vec::from_iter(FAILING_TENANTS));
+    assert_eq!(FAILURES.take(), FAILING_TENANTS.collect::<Vec<_>>());
     service.pass_a_minute().await;
     eventually(EVENTUALLY, async || FAILURES.with_borrow(Vec::len) == FAILING_TENANTS.count()).await;
 }

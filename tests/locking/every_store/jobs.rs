@@ -72,7 +72,7 @@ async fn a_deployment_omits_nobody_although_the_job_ignores_the_stop(store: Fixt
     start_mail(&new, &served).await;
     eventually(TIMEOUT, async || served.lock().unwrap().len() >= CUSTOMERS).await;
     new.drain(LONG).await;
-    assert_eq!(*served.lock().unwrap(), Vec::from_iter(0..CUSTOMERS));
+    assert_eq!(*served.lock().unwrap(), (0..CUSTOMERS).collect::<Vec<_>>());
     assert!(is_done(&store.manager("three").await, "mail:week-1").await);
 }
 

@@ -166,7 +166,8 @@ async fn customers_who_always_fail_do_not_stop_the_run() {
     let earlier = "INSERT INTO charges SELECT n, n, '2020-01', 1000, 1000 FROM generate_series(1, 12) n";
     service.postgres.execute(earlier).await;
     let _instances = [service.start().await, service.start().await];
-    eventually(EVENTUALLY, async || service.customers_with("paid").await == Vec::from_iter(25..=80)).await;
+    eventually(EVENTUALLY, async || service.customers_with("paid").await == (25..=80).collect::<Vec<_>>())
+        .await;
 
     service.provider.log().rejected.clear();
     service.audit((1..=80).map(|customer| (customer, if customer <= 12 { 2 * BASIC } else { BASIC }))).await;
