@@ -11,6 +11,7 @@ use actix_web::{
 use axum::{
     Extension, Router,
     extract::{Request, State},
+    http::StatusCode,
     middleware::{Next, from_fn_with_state},
     routing::post,
 };
@@ -67,8 +68,12 @@ async fn unlocked(State(app): State<Arc<App>>, Extension(transaction): Extension
 }
 
 #[distributed_lock(key = "event", wait = SOON, once = "1d", on_done = skip, respond, detach, locks = app.locks)]
-async fn axum_webhook(State(app): State<Arc<App>>, Extension(transaction): Extension<Transaction>) {
+async fn axum_webhook(
+    State(app): State<Arc<App>>,
+    Extension(transaction): Extension<Transaction>,
+) -> Result<(), StatusCode> {
     store(&app, &transaction).await;
+    Ok(())
 }
 
 #[distributed_lock(

@@ -17,7 +17,7 @@ async fn replay_without_braces(cents: u64) {}
 #[distributed_lock(key = "k", once = "1d", max_replay_bytes = 100)]
 async fn limit_without_replay() {}
 
-#[distributed_lock(key = "k", once = "1d", replay, fingerprint = none, max_replay_bytes = "1MB", on_error = log, detach = false)]
+#[distributed_lock(key = "k", once = "1d", replay, fingerprint = none, max_replay_bytes = "1MB", on_error = log, detach = false, done_if = |()| true)]
 async fn limit_as_text() {}
 
 #[distributed_lock(key = "k", once = "1d", fingerprint = cents)]
