@@ -42,11 +42,16 @@ edition = "2024"
 name = "quickstart"
 path = "../distlock/examples/quickstart.rs"
 
+[[bin]]
+name = "nested_json"
+path = "$repository/tests/packaging/nested_json.rs"
+
 [dependencies]
 # The actix-server that accepts our oldest tokio needs actix-rt's default features, but does not enable them.
 actix-rt = "2"
 distlock = { path = "../distlock", features = [$features] }
 distlock-store-tests = { path = "../distlock/distlock-store-tests" }
+serde_json = { version = "1", features = ["raw_value"] }
 tokio = { version = "1", features = ["rt-multi-thread"] }
 
 [profile.dev]
@@ -57,4 +62,6 @@ cp Cargo.lock "$scratch/program"
 
 cd "$scratch/program"
 cargo tree --package distlock-core --package distlock-macros --depth 1
-cargo run --target-dir "$scratch/build"
+for program in quickstart nested_json; do
+    cargo run --target-dir "$scratch/build" --bin $program
+done
