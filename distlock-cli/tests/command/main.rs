@@ -36,6 +36,8 @@ mod run_nemesis;
 mod run_shell;
 #[cfg(target_os = "linux")]
 mod run_shortage;
+#[cfg(target_os = "linux")]
+mod run_shutdown;
 mod run_signals;
 mod run_slow_link;
 #[cfg(target_os = "linux")]

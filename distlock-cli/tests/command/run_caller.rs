@@ -36,8 +36,9 @@ enum Target {
     Keyboard,
 }
 
-/// Sends each signal once the previous one has arrived, and asserts that exactly `receivers` get it, once.
-async fn assert_delivered_once(has_terminal: bool, run: &str, sent: &[(Signal, Target)], receivers: &[&str]) {
+/// Sends each signal once the previous one has arrived, and asserts that the command gets it once. The child only gets a
+/// signal for the whole job in a terminal, and the daemon gets none.
+async fn assert_delivered_once(has_terminal: bool, run: &str, sent: &[(Signal, Target)]) {
     let scene = Scene::new(Store::Redis);
     scene.write("counts", COUNTS);
     scene.write("family", FAMILY);
@@ -55,12 +56,16 @@ async fn assert_delivered_once(has_terminal: bool, run: &str, sent: &[(Signal, T
             Target::Group => job.leader.signal_group(signal),
             Target::Keyboard => job.terminal.as_mut().unwrap().press("\x03").await,
         }
-        let times = sent[..=round].iter().filter(|(earlier, _)| *earlier == signal).count();
-        eventually(SOON, async || receivers.iter().all(|name| count(name, signal) >= times)).await;
+        let so_far = sent[..=round].iter().filter(|(earlier, _)| *earlier == signal);
+        let for_job = so_far.clone().filter(|(_, target)| has_terminal && !matches!(target, Target::Run));
+        let expected = [so_far.count(), for_job.count(), 0];
+        eventually(SOON, async || {
+            names.iter().zip(expected).all(|(name, times)| count(name, signal) >= times)
+        })
+        .await;
         // Signals are forwarded in order, so a duplicate would arrive before this one.
         job.leader.signal(Signal::SIGUSR2);
         eventually(SOON, async || count("command", Signal::SIGUSR2) > round).await;
-        let expected = names.map(|name| if receivers.contains(&name) { times } else { 0 });
         let case = format!("`{run}`, terminal: {has_terminal}, round {round}: {signal} for {target:?}");
         assert_eq!(names.map(|name| count(name, signal)), expected, "{case}");
     }
@@ -75,28 +80,26 @@ fn alternating(signal: Signal) -> [(Signal, Target); 6] {
 const RUNS: [&str; 2] = ["distlock run k", "distlock run k -- distlock run inner"];
 
 #[tokio::test]
-async fn a_signal_for_run_or_its_group_reaches_each_descendant_once() {
+async fn a_signal_for_run_or_its_group_is_forwarded_once_and_to_the_command_alone() {
     let sent = [alternating(Signal::SIGTERM), alternating(Signal::SIGINT)].concat();
     for run in RUNS {
         for has_terminal in [false, true] {
-            assert_delivered_once(has_terminal, run, &sent, &["command", "child", "daemon"]).await;
+            assert_delivered_once(has_terminal, run, &sent).await;
         }
     }
 }
 
 #[tokio::test]
-async fn the_interrupt_key_reaches_each_descendant_once() {
+async fn the_interrupt_key_reaches_each_process_of_the_job_once() {
     let sent = [Target::Keyboard, Target::Run, Target::Keyboard].map(|target| (Signal::SIGINT, target));
     for run in RUNS {
-        assert_delivered_once(true, run, &sent, &["command", "child", "daemon"]).await;
+        assert_delivered_once(true, run, &sent).await;
     }
 }
 
 #[tokio::test]
-async fn without_a_terminal_a_signal_for_the_group_can_reach_the_command_alone() {
-    let only = "distlock run k --signal-command-only";
-    assert_delivered_once(false, only, &alternating(Signal::SIGTERM), &["command"]).await;
-    assert_delivered_once(false, "distlock run k", &alternating(Signal::SIGUSR1), &["command"]).await;
+async fn without_a_terminal_a_reload_for_the_group_reaches_the_command_alone() {
+    assert_delivered_once(false, "distlock run k", &alternating(Signal::SIGUSR1)).await;
 }
 
 #[tokio::test]

@@ -6,12 +6,7 @@ use nix::sys::signal::Signal;
 use crate::scene::{Scene, Store};
 
 /// Ways to run step `a`. The TTL and the grace period outlast the test, so only the signal can free the key.
-const RUNS: [&str; 4] = [
-    "-- step a",
-    "--signal-command-only -- step a",
-    "-- distlock run inner -- step a",
-    "-- sh -c 'step a; true'",
-];
+const RUNS: [&str; 3] = ["-- step a", "-- distlock run inner -- step a", "-- sh -c 'step a; true'"];
 
 /// Asserts that the key is freed for each of [`RUNS`]. `interrupt` returns the caller's handle, because
 /// dropping it kills the caller.

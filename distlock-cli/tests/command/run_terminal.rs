@@ -49,10 +49,9 @@ async fn the_interrupt_key_ends_it_at_every_moment_of_its_start() {
 }
 
 #[tokio::test]
-async fn a_hangup_of_the_terminal_interrupts_the_command_and_its_descendants() {
+async fn a_hangup_of_the_terminal_interrupts_the_command_and_prevents_a_record() {
     let server = RedisServer::start();
-    // The shell only runs its trap once the inner command has exited.
-    let script = "trap 'exit 0' HUP; sh -c 'echo ready; exec sleep 100'";
+    let script = "trap 'exit 0' HUP; sh -c 'echo ready; exec sleep 100' & wait";
     let arguments = ["run", "order:42", "--once", "20h", "--", "sh", "-c", script];
     let mut screen = Screen::distlock(&arguments, &server.url(), 24, 80);
     screen.wait_for(|text| text.contains("ready")).await;

@@ -1,0 +1,132 @@
+//! `distlock run` leaves a graceful shutdown to its command, and then stops the descendants that are left.
+
+use futures_util::future::join_all;
+use nix::sys::signal::Signal;
+
+use crate::scene::{Job, Scene, Store};
+
+const README: &str = include_str!("../../README.md");
+
+/// The TTL and the grace period outlast the tests, so the key is only freed if every process exits by itself or on SIGTERM.
+const RUN: &str = "distlock run k --ttl 10m --grace 5m --";
+
+/// Starts a step that no signal for the job reaches, and then executes its arguments.
+const WITH_DAEMON: &str = r#"(setsid step daemon &); after daemon; exec "$@""#;
+
+/// The shell only runs its trap once the step has exited.
+const WITH_TRAP: &str = "trap 'echo $? >step.status; exit 3' HUP INT TERM; step a";
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Shutdown {
+    /// SIGTERM for `distlock run` alone, as from a service manager.
+    Terminate,
+    /// SIGINT for `distlock run` alone.
+    Interrupt,
+    /// Ctrl-C, which signals the whole job.
+    Keyboard,
+    /// The terminal closes, and its shell signals the whole job.
+    Hangup,
+}
+
+impl Shutdown {
+    const ALL: [Self; 4] = [Self::Terminate, Self::Interrupt, Self::Keyboard, Self::Hangup];
+
+    fn reaches_the_job(self) -> bool {
+        matches!(self, Self::Keyboard | Self::Hangup)
+    }
+
+    /// Runs a command that starts step `a`, and shuts it down. Returns the caller, because dropping it kills the caller.
+    async fn start_and_send(self, scene: &Scene, command: &str) -> (Job, Option<tokio::process::Child>) {
+        scene.write("with-daemon", WITH_DAEMON);
+        scene.write("with-trap", WITH_TRAP);
+        let mut job = scene.start_job(self.reaches_the_job(), &format!("{RUN} with-daemon {command}")).await;
+        scene.started("a").await;
+        let mut shell = None;
+        match self {
+            Self::Terminate => job.leader.signal(Signal::SIGTERM),
+            Self::Interrupt => job.leader.signal(Signal::SIGINT),
+            Self::Keyboard => job.terminal.as_mut().unwrap().press("\x03").await,
+            Self::Hangup => shell = Some(job.terminal.take().unwrap().0.hang_up()),
+        }
+        (job, shell)
+    }
+}
+
+#[tokio::test]
+async fn a_script_with_a_trap_lets_its_step_finish() {
+    for command in ["with-trap", "distlock run inner -- with-trap"] {
+        for shutdown in [Shutdown::Terminate, Shutdown::Interrupt] {
+            let (scene, case) = (Scene::new(Store::Redis), format!("{command}, {shutdown:?}"));
+            let _caller = shutdown.start_and_send(&scene, command).await;
+            assert!(!scene.next_run("1s", &case).await, "{case}: the key is free");
+            scene.finish("a", 7);
+            assert_eq!(scene.line_of("step.status").await, "7", "{case}");
+            scene.assert_freed(&case).await;
+            assert_eq!(scene.job_status().await, 3, "{case}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn no_descendant_outlives_the_release() {
+    // The commands, and whether they keep running after SIGTERM.
+    let commands = [
+        ("with-trap", true),
+        ("without-trap", false),
+        ("sh -c 'step a; true'", false),
+        ("sh -c 'step b | { after b; step a; }'", false),
+        ("distlock run inner -- without-trap", false),
+        ("sh -c 'distlock run inner -- without-trap; true'", false),
+    ];
+    for (command, has_trap) in commands {
+        join_all(Shutdown::ALL.map(async |shutdown| {
+            let scene = Scene::new(Store::Redis);
+            scene.write("without-trap", "step a; true");
+            let _caller = shutdown.start_and_send(&scene, command).await;
+            // After a lone SIGINT, a shell waits for its step even without a trap.
+            if shutdown == Shutdown::Interrupt || has_trap && !shutdown.reaches_the_job() {
+                scene.finish("a", 0);
+                if command.contains("step b") {
+                    scene.finish("b", 0);
+                }
+            }
+            scene.assert_freed(&format!("{command}, {shutdown:?}")).await;
+        }))
+        .await;
+    }
+}
+
+// Many programs skip their cleanup on a second SIGTERM.
+#[tokio::test]
+async fn a_descendant_that_got_sigterm_with_the_job_gets_no_second_one() {
+    let scene = Scene::new(Store::Redis);
+    scene.write(
+        "cleans-up",
+        "trap 'trap - TERM; step cleanup; echo clean >result; exit' TERM
+        echo $$ >child.pid; while :; do sleep 0.02; done",
+    );
+    // The command exits once the cleanup has started.
+    scene.write("parent", "trap 'after cleanup; exit' TERM; setsid step daemon & cleans-up & wait");
+    let job = scene.start_job(true, &format!("{RUN} parent")).await;
+    let daemon = scene.started("daemon").await;
+    scene.started("child").await;
+    job.leader.signal_group(Signal::SIGTERM);
+    scene.started("cleanup").await;
+    daemon.exited().await;
+    scene.assert_held("during the cleanup").await;
+    scene.finish("cleanup", 0);
+    scene.assert_freed("after the cleanup").await;
+    assert_eq!(scene.read("result"), "clean\n");
+}
+
+#[tokio::test]
+async fn sigterm_ends_the_leader_of_the_readme_and_frees_its_key() {
+    let line = README.lines().find(|line| line.contains("distlock run scheduler ")).expect("the recipe");
+    let scene = Scene::new(Store::Redis);
+    scene.write("schedule", "exec step a");
+    // bash executes a single command in its own place.
+    let job = scene.start_job(false, &format!("bash -c '{}'", line.replace(" scheduler ", " k "))).await;
+    scene.started("a").await;
+    job.leader.signal(Signal::SIGTERM);
+    scene.assert_freed(line).await;
+}
