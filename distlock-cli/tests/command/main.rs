@@ -24,6 +24,7 @@ mod run_crontab;
 #[cfg(target_os = "linux")]
 mod run_descendants;
 mod run_endings;
+mod run_failover;
 #[cfg(target_os = "linux")]
 mod run_file;
 #[cfg(target_os = "linux")]

@@ -1,25 +1,18 @@
 //! `SENTINEL FAILOVER` does not stop the old primary, but that server confirms nothing once its replica is promoted.
 
-use test_support::Watched;
+use std::time::Duration;
 
+use distlock::LockManager;
+use test_support::{RedisServer, Watched, eventually};
+
+use super::SOON;
 use crate::payments::Payments;
 
-/// Starts servers that only fail over on request.
-async fn start() -> Watched {
-    let watched = Watched::start_with_gates(&[]).await;
-    for sentinel in &watched.sentinels {
-        for setting in ["down-after-milliseconds", "failover-timeout"] {
-            sentinel.command::<()>(&["SENTINEL", "SET", Watched::SERVICE, setting, "600000"]).await;
-        }
-    }
-    assert_eq!(watched.settled().await, 0);
-    watched.servers[0].wait_for_replicas(2).await;
-    watched
-}
+const PAGE: &str = include_str!("../../../docs/redis-failover.md");
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_plain_url_keeps_every_record() {
-    let watched = start().await;
+    let watched = Watched::start_for_planned_failover().await;
     let payments = Payments::start(&format!("{}?connect_timeout=20s", watched.url())).await;
     watched.fail_over().await;
     payments.continue_for_a_while().await;
@@ -28,7 +21,7 @@ async fn a_plain_url_keeps_every_record() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_fixed_number_of_all_replicas_keeps_every_record() {
-    let watched = start().await;
+    let watched = Watched::start_for_planned_failover().await;
     let payments = Payments::start(&format!("{}?replicas=2&connect_timeout=20s", watched.url())).await;
     watched.fail_over().await;
     // The new primary grants nothing until it has two replicas again.
@@ -36,4 +29,31 @@ async fn a_fixed_number_of_all_replicas_keeps_every_record() {
     watched.servers[0].close_connections().await;
     payments.continue_for_a_while().await;
     payments.assert_none_is_repeated().await;
+}
+
+/// Only Valkey 9 has the coordinated failover, so each server runs the commands that the page has for it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_commands_of_the_manual_lose_no_release() {
+    let watched = Watched::start_for_planned_failover().await;
+    let info: String = watched.servers[0].command(&["INFO", "server"]).await;
+    let is_valkey_9 = info.contains("valkey_version:") && RedisServer::version()[0] >= 9;
+    let marker = if is_valkey_9 { "COORDINATED" } else { "CLIENT PAUSE" };
+    let script = PAGE.split("```").find(|block| block.contains(marker)).expect("the commands");
+
+    let locks = LockManager::connect(format!("{}?ttl=10m&connect_timeout=20s", watched.url())).await.unwrap();
+    let keys: Vec<_> = (0..100).map(|number| number.to_string()).collect();
+    let mut guards = Vec::new();
+    for key in &keys {
+        guards.push(locks.lock(key).wait(SOON).acquire().await.unwrap());
+    }
+    watched.redis_cli(script).await;
+    // The releases are spread over the failover, and are retried in the background.
+    for guard in guards {
+        drop(guard);
+        tokio::time::sleep(Duration::from_millis(30)).await;
+    }
+    let primary = &watched.servers[watched.replaced(0).await];
+    for key in keys {
+        eventually(SOON, async || !primary.has(&format!("lock:{key}")).await).await;
+    }
 }

@@ -60,6 +60,38 @@ impl Watched {
         watched
     }
 
+    /// Starts servers that only fail over on request.
+    ///
+    /// # Panics
+    ///
+    /// If the sentinels have replaced the first primary while they started.
+    pub async fn start_for_planned_failover() -> Self {
+        let watched = Self::start_with_gates(&[]).await;
+        for sentinel in &watched.sentinels {
+            for setting in ["down-after-milliseconds", "failover-timeout"] {
+                sentinel.command::<()>(&["SENTINEL", "SET", Self::SERVICE, setting, "600000"]).await;
+            }
+        }
+        assert_eq!(watched.settled().await, 0);
+        watched.servers[0].wait_for_replicas(2).await;
+        watched
+    }
+
+    /// Runs the `redis-cli` lines of a script from the manual, on the first server or the first sentinel.
+    ///
+    /// # Panics
+    ///
+    /// If a line has another host than `PRIMARY` or `SENTINEL`, or its command fails.
+    pub async fn redis_cli(&self, script: &str) {
+        for arguments in script.lines().filter_map(|line| line.strip_prefix("redis-cli ")) {
+            match &arguments.split(' ').collect::<Vec<_>>()[..] {
+                ["-h", "PRIMARY", command @ ..] => self.servers[0].command::<()>(command).await,
+                ["-h", "SENTINEL", "-p", _, command @ ..] => self.sentinels[0].command::<()>(command).await,
+                _ => panic!("unknown host: {arguments}"),
+            }
+        }
+    }
+
     /// The port that a server tells the sentinels.
     fn told_port(&self, at: usize) -> u16 {
         self.gates[at].port()
