@@ -37,6 +37,6 @@ async fn main() -> Result<(), Box<dyn Error>> {
         result = tokio::signal::ctrl_c() => result?,
     }
 
-    distlock::shutdown().await;
+    distlock::drain(Duration::from_secs(10)).await;
     Ok(())
 }

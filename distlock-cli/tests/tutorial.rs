@@ -197,3 +197,17 @@ async fn two_services_share_a_lock_and_a_semaphore() {
         assert_eq!(request.await.unwrap().text().await.unwrap(), format!("report {id} is ready\n"));
     }
 }
+
+#[cfg(unix)]
+#[tokio::test]
+async fn ctrl_c_lets_a_running_report_finish() {
+    let server = RedisServer::start_with(&["--appendonly", "yes"]);
+    let project = Project::new(server.url_with_long_timeouts());
+    let (mut service, url) = start_service(&project).await;
+    let running = tokio::spawn(request_report(url, 7));
+    eventually(TIMEOUT, || server.has("lock:pdf-renderer")).await;
+    assert!(Command::new("kill").args(["-INT", &service.pid()]).status().await.unwrap().success());
+    assert_eq!(running.await.unwrap().text().await.unwrap(), "report 7 is ready\n");
+    assert!(in_time(TIMEOUT, service.child.wait()).await.unwrap().success());
+    assert!(!server.has("lock:report:7").await && !server.has("lock:pdf-renderer").await);
+}
