@@ -13,8 +13,8 @@ const RUN: &str = "distlock run k --ttl 10m --grace 5m --";
 /// Starts a step that no signal for the job reaches, and then executes its arguments.
 const WITH_DAEMON: &str = r#"(setsid step daemon &); after daemon; exec "$@""#;
 
-/// The shell only runs its trap once the step has exited.
-const WITH_TRAP: &str = "trap 'echo $? >step.status; exit 3' HUP INT TERM; step a";
+/// With a trap, the shell keeps waiting for its step after a signal.
+const WITH_TRAP: &str = "trap : HUP INT TERM; step a; echo $? >step.status; exit 3";
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Shutdown {
@@ -43,13 +43,22 @@ impl Shutdown {
         scene.started("a").await;
         let mut shell = None;
         match self {
-            Self::Terminate => job.leader.signal(Signal::SIGTERM),
-            Self::Interrupt => job.leader.signal(Signal::SIGINT),
+            Self::Terminate => signal_run(scene, &job, Signal::SIGTERM).await,
+            Self::Interrupt => signal_run(scene, &job, Signal::SIGINT).await,
             Self::Keyboard => job.terminal.as_mut().unwrap().press("\x03").await,
             Self::Hangup => shell = Some(job.terminal.take().unwrap().0.hang_up()),
         }
         (job, shell)
     }
+}
+
+/// Signals `distlock run` alone, and waits until it has forwarded the signal, after which it resumes stopped descendants.
+async fn signal_run(scene: &Scene, job: &Job, signal: Signal) {
+    let daemon = scene.started("daemon").await;
+    daemon.signal(Signal::SIGSTOP);
+    daemon.stopped().await;
+    job.leader.signal(signal);
+    daemon.resumed().await;
 }
 
 #[tokio::test]

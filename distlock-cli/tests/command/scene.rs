@@ -327,6 +327,10 @@ impl Process {
         eventually(SOON, async || self.stat(3) == Some('T')).await;
     }
 
+    pub(crate) async fn resumed(self) {
+        eventually(SOON, async || self.stat(3) != Some('T')).await;
+    }
+
     pub(crate) async fn exited(self) {
         eventually(SOON, async || !self.is_alive()).await;
     }
