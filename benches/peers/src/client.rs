@@ -3,7 +3,7 @@
 use std::{future::Future, sync::Arc, time::Duration};
 
 use distlock::LockManager;
-use redis::{IntoConnectionInfo, aio::MultiplexedConnection, io::tcp::TcpSettings};
+use redis::aio::MultiplexedConnection;
 use tokio::sync::OnceCell;
 use uuid::Uuid;
 
@@ -41,8 +41,7 @@ impl Client {
         let fast = name.ends_with("5 ms");
         Ok(match name.split(',').next().unwrap_or_default() {
             "redis-rs" => {
-                let tcp = TcpSettings::default().set_nodelay(name == "redis-rs, no delay");
-                let client = redis::Client::open(url.into_connection_info()?.set_tcp_settings(tcp))?;
+                let client = redis::Client::open(url)?;
                 Self::Plain(
                     client.get_multiplexed_async_connection().await?,
                     Arc::new(redis::Script::new(RELEASE)),

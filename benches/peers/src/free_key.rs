@@ -1,4 +1,4 @@
-//! Measures free keys on a multi-thread runtime, each time in a fresh process, beside plain redis-rs in the
+//! Measures free keys on a multi-thread runtime, each time in a fresh process, beside a baseline in the
 //! same process.
 
 use std::{
@@ -14,7 +14,7 @@ use crate::{
     client::Client,
     delay,
     measure::{ServerCpu, cpu_time, quantile},
-    table::print_row,
+    table::{print_head, print_row},
     turns::in_turns,
 };
 
@@ -34,12 +34,12 @@ struct Taken {
 
 /// Measures one library in this process, and prints seven numbers.
 ///
-/// The first four are ratios to plain redis-rs: median latency, cycles per second, client CPU time and server CPU
+/// The first four are ratios to the `baseline`: median latency, cycles per second, client CPU time and server CPU
 /// time. The others are absolute: server CPU time per cycle in us, median latency in us, and cycles per second.
-pub fn work(tasks: usize, name: &str, url: &str) -> Outcome<()> {
+pub fn work(tasks: usize, name: &str, baseline: &str, url: &str) -> Outcome<()> {
     let cycles = if tasks == 1 { 300 } else { 100 };
     Builder::new_multi_thread().enable_all().build()?.block_on(async {
-        let clients = [Client::named("redis-rs", url).await?, Client::named(name, url).await?];
+        let clients = [Client::named(baseline, url).await?, Client::named(name, url).await?];
         let mut server = ServerCpu::of(url).await?;
         for client in &clients {
             run(client, tasks, 20).await?;
@@ -56,14 +56,14 @@ pub fn work(tasks: usize, name: &str, url: &str) -> Outcome<()> {
                 taken.cycles += (tasks * cycles) as f64;
             }
         }
-        let [plain, other] = taken;
+        let [base, other] = taken;
         let latency = |taken: &Taken| quantile(taken.latencies.clone(), 0.5);
         println!(
             "{} {} {} {} {} {} {}",
-            latency(&other) / latency(&plain),
-            plain.wall / other.wall,
-            other.client_cpu / plain.client_cpu,
-            other.server_cpu / plain.server_cpu,
+            latency(&other) / latency(&base),
+            base.wall / other.wall,
+            other.client_cpu / base.client_cpu,
+            other.server_cpu / base.server_cpu,
             other.server_cpu / other.cycles * 1e6,
             latency(&other) * 1e6,
             other.cycles / other.wall,
@@ -92,8 +92,8 @@ async fn run(client: &Client, tasks: usize, cycles: usize) -> Outcome<Vec<f64>> 
     Ok(std::mem::take(&mut *latencies.lock().expect("no panic")))
 }
 
-/// Spells the loopback address so that distlock takes the server for a remote one, and sets `TCP_NODELAY`. redis-rs and
-/// rslock keep their default, which is Nagle's algorithm.
+/// Spells the loopback address so that distlock takes the server for a remote one, sets `TCP_NODELAY`, and batches its
+/// writes. redis-rs and rslock keep their default, which is Nagle's algorithm.
 pub fn as_if_remote(url: &str) -> String {
     url.replace("127.0.0.1", "127.1")
 }
@@ -111,19 +111,24 @@ pub fn rows(rounds: usize) -> Outcome<()> {
     print_row("64 tasks: cycles per second", &ours[6], &rslock[6]);
     print_row(&of("64 tasks: cycles per second"), &ours[1], &rslock[1]);
     print_row(&of("64 tasks: CPU time of the client"), &ours[2], &rslock[2]);
-    let remote = &as_if_remote(url);
-    let no_delay = in_turns(
-        rounds,
-        &[
-            &["free", "1", "distlock", remote],
-            &["free", "64", "distlock", remote],
-            &["free", "64", "redis-rs, no delay", remote],
-        ],
-    )?;
-    print_row(&of("TCP_NODELAY, one task: latency"), &no_delay[0][0], &[]);
-    print_row(&of("TCP_NODELAY, 64 tasks: cycles per second"), &no_delay[1][1], &[]);
-    print_row(&of("TCP_NODELAY, 64 tasks: CPU time of the client"), &no_delay[1][2], &[]);
-    print_row(&of("redis-rs with TCP_NODELAY, 64 tasks: cycles per second"), &no_delay[2][1], &[]);
+    Ok(())
+}
+
+/// Prints the figures of free keys on the server at `url`, relative to rslock in the same process.
+pub fn remote(url: &str, rounds: usize) -> Outcome<()> {
+    print_head();
+    for tasks in ["1", "8", "64"] {
+        let taken = &in_turns(rounds, &[&["free", tasks, "distlock", url, "rslock"]])?[0];
+        for (what, numbers) in [
+            ("latency, us", &taken[5]),
+            ("cycles per second", &taken[6]),
+            ("cycles per second, of rslock", &taken[1]),
+            ("CPU time of the client, of rslock", &taken[2]),
+            ("CPU time of the server, of rslock", &taken[3]),
+        ] {
+            print_row(&format!("{tasks} at a time: {what}"), numbers, &[]);
+        }
+    }
     Ok(())
 }
 

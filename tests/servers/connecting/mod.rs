@@ -18,6 +18,7 @@ use crate::long_timeouts;
 mod acl;
 mod acl_without_scripts;
 mod bad_input;
+mod batching;
 mod busy_script;
 mod certificates;
 mod clusters;
