@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use distlock::LockManager;
+use distlock::{LockGuard, LockManager};
 use test_support::{RedisServer, eventually};
 use tokio::{
     runtime::Handle,
@@ -32,14 +32,14 @@ async fn connect(server: &RedisServer) -> LockManager {
 }
 
 /// Starts [`TASKS`] tasks together, each with its own key.
-fn spawn_all<F>(task: impl Fn(String) -> F + Send + 'static) -> JoinHandle<()>
+fn spawn_all<F>(task: impl Fn(String) -> F + Send + 'static) -> JoinHandle<Vec<F::Output>>
 where
-    F: Future<Output = ()> + Send + 'static,
+    F: Future<Output: Send> + Send + 'static,
 {
     // Spawned from another thread, the first tasks could run before the last ones exist.
     tokio::spawn(async move {
-        let tasks: JoinSet<()> = (0..TASKS).map(|number| task(format!("own:{number}"))).collect();
-        tasks.join_all().await;
+        let tasks: JoinSet<_> = (0..TASKS).map(|number| task(format!("own:{number}"))).collect();
+        tasks.join_all().await
     })
 }
 
@@ -48,28 +48,48 @@ async fn reads(server: &RedisServer) -> u64 {
     stats.lines().find_map(|line| line.strip_prefix("total_reads_processed:")?.parse().ok()).unwrap()
 }
 
+/// Makes each task block the runtime for the duration of `work`, and then acquire its key. Returns the guards.
+async fn acquire_in_one_burst(locks: &LockManager, work: Duration) -> Vec<LockGuard> {
+    let locks = locks.clone();
+    let tasks = spawn_all(move |key| {
+        let request = locks.lock(key);
+        async move {
+            thread::sleep(work);
+            request.acquire().await.unwrap()
+        }
+    });
+    tasks.await.unwrap()
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn concurrent_commands_share_writes() {
-    const LOCKS_PER_TASK: u64 = 10;
     let server = RedisServer::start();
     let locks = connect(&server).await;
     let before = reads(&server).await;
     // Gives the server time to read each write by itself. A slow server only makes fewer reads.
-    let work = || thread::sleep(Duration::from_micros(200));
+    let _guards = acquire_in_one_burst(&locks, Duration::from_millis(2)).await;
+    let reads = reads(&server).await - before;
+    assert!(reads < TASKS / 4, "{reads} reads for {TASKS} commands");
+}
+
+/// The last task of the second burst blocks the runtime until the server has most commands of that burst.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn commands_do_not_wait_for_long_tasks_after_a_slow_burst() {
+    let server = RedisServer::start();
+    let (locks, url) = (connect(&server).await, server.url());
+    let _guards = acquire_in_one_burst(&locks, Duration::from_millis(10)).await;
+    let started = Arc::new(AtomicU64::new(0));
     let tasks = spawn_all(move |key| {
-        let locks = locks.clone();
+        let (request, url, started) =
+            (locks.lock(format!("{key}:second")), url.clone(), Arc::clone(&started));
         async move {
-            for _ in 0..LOCKS_PER_TASK {
-                let guard = locks.lock(&key).acquire().await.unwrap();
-                work();
-                guard.release().await.unwrap();
-                work();
+            if started.fetch_add(1, SeqCst) + 1 == TASKS {
+                block_until_server_has_keys(TASKS + TASKS * 3 / 4, &url);
             }
+            request.acquire().await.unwrap()
         }
     });
     tasks.await.unwrap();
-    let (commands, reads) = (TASKS * LOCKS_PER_TASK * 2, reads(&server).await - before);
-    assert!(reads < commands / 8, "{reads} reads for {commands} commands");
 }
 
 /// All tasks get a lock together, and acquire a second one. The last task blocks the runtime until the server has granted
@@ -100,6 +120,8 @@ async fn the_server_starts_before_a_burst_ends() {
     let parks = || Handle::current().metrics().worker_park_count(0);
     let before = parks();
     eventually(SOON, async || parks() > before).await;
+    // If the first burst was slow, batching has paused, and the test would pass without testing the halves.
+    tokio::time::sleep(Duration::from_secs(1)).await;
     server.resume();
     tasks.await.unwrap();
 }

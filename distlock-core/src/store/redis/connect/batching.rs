@@ -8,15 +8,25 @@
 //! each further caller that receives a reply yields to the driver. The server then runs the first half while the client
 //! prepares the second.
 //!
+//! On a saturated runtime, the driver would wait behind long tasks that add no commands. So after a slow batch, commands
+//! are written one by one for a while.
+//!
 //! This only changes when tasks run. Each command is still queued in its first poll, so the commands keep their order,
 //! and a caller yields at most once per reply. With another scheduler, there would only be more writes.
 
-use std::{future::poll_fn, mem::replace, sync::Arc, task::Poll};
+use std::{
+    future::poll_fn,
+    mem::{replace, take},
+    sync::Arc,
+    task::Poll,
+    time::Duration,
+};
 
 use tokio::{
     runtime::{Handle, RuntimeFlavor},
     sync::Notify,
     task::JoinHandle,
+    time::Instant,
 };
 
 use crate::util::{sync::Mutex, sys};
@@ -24,6 +34,15 @@ use crate::util::{sync::Mutex, sys};
 /// With fewer commands in flight, a batch saves less than it costs to wake another thread. A task that releases in the
 /// background has two in flight.
 const MIN_IN_FLIGHT: u64 = 5;
+
+/// A batch is slow if it waits for longer than this for each of its commands, which is several times what it saves.
+const MAX_WAIT_PER_COMMAND: Duration = Duration::from_micros(50);
+
+/// A shorter wait is never slow, because the operating system also preempts the threads of an idle runtime.
+const MIN_SLOW_WAIT: Duration = Duration::from_millis(2);
+
+/// After a slow batch, batching pauses for this multiple of the batch's wait.
+const PAUSE_FACTOR: u32 = 20;
 
 /// Batches the commands of one connection.
 pub(super) struct Batcher {
@@ -44,11 +63,35 @@ struct State {
     batch: Batch,
     /// How often the runtime's workers had parked when a batch last reached its half.
     parks: u64,
+    /// The end of the pause after the latest slow batch.
+    paused_until: Option<Instant>,
+}
+
+impl State {
+    /// Starts a batch, unless batching is paused. Returns whether it has started.
+    fn start_batch(&mut self, now: Instant) -> bool {
+        let may_start = self.paused_until.is_none_or(|until| now >= until);
+        if may_start {
+            self.batch = Batch { started: Some(now), len: 1, is_full: None };
+        }
+        may_start
+    }
+
+    /// Ends the batch that the driver has just written.
+    fn end_batch(&mut self, now: Instant) {
+        let Batch { started: Some(started), len, .. } = take(&mut self.batch) else { return };
+        let wait = now.duration_since(started);
+        if wait > MIN_SLOW_WAIT && wait.as_micros() > MAX_WAIT_PER_COMMAND.as_micros() * u128::from(len) {
+            self.paused_until = Some(now + wait * PAUSE_FACTOR);
+        }
+    }
 }
 
 /// The commands that the driver has not written yet.
 #[derive(Default)]
 struct Batch {
+    /// `None` while the batch is empty.
+    started: Option<Instant>,
     len: u64,
     /// Whether callers yield to the driver. Decided once the batch has half of the commands.
     is_full: Option<bool>,
@@ -75,11 +118,15 @@ impl Batcher {
         if in_flight < MIN_IN_FLIGHT {
             return number;
         }
+        if state.batch.started.is_none() {
+            if state.start_batch(Instant::now()) {
+                drop(state);
+                self.batch_started.notify_one();
+            }
+            return number;
+        }
         state.batch.len += 1;
-        if state.batch.len == 1 {
-            drop(state);
-            self.batch_started.notify_one();
-        } else if state.batch.len >= in_flight / 2 && state.batch.is_full.is_none() {
+        if state.batch.len >= in_flight / 2 && state.batch.is_full.is_none() {
             // A runtime that never parks has no idle time to fill, and its callers would yield to a long run queue.
             let parks = count_parks();
             state.batch.is_full = Some(replace(&mut state.parks, parks) != parks);
@@ -114,7 +161,7 @@ async fn end_batches(state: Arc<Mutex<State>>, batch_started: Arc<Notify>) {
     loop {
         batch_started.notified().await;
         requeue().await;
-        state.lock().batch = Batch::default();
+        state.lock().end_batch(Instant::now());
     }
 }
 
