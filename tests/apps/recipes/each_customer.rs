@@ -2,6 +2,7 @@
 
 use std::{
     cell::{Cell, RefCell},
+    collections::BTreeSet,
     future::pending,
 };
 
@@ -130,21 +131,32 @@ async fn the_next_instance_gets_past_a_customer_that_hangs() {
 }
 
 #[tokio::test]
-async fn a_deployment_and_losses_of_the_lock_servers_data_repeat_and_omit_nothing() {
+async fn a_deployment_repeats_nothing_and_a_lost_lock_at_most_one_mail() {
     let service = Service::new().await;
     let old = service.start_instance().await;
     wait_for_mails(50).await;
-    let _instances = [service.start_instance().await, service.start_instance().await];
+    let instances = [service.start_instance().await, service.start_instance().await];
     old.drain(EVENTUALLY).await;
     assert!(MAILED.with_borrow(Vec::len) < 500, "the drain has waited for the whole run");
     wait_for_mails(200).await;
+    MAILED.with_borrow(|mailed| assert_eq!(mailed.iter().collect::<BTreeSet<_>>().len(), mailed.len()));
+
+    // If the holder notices this loss during a step, it is cancelled, and that customer waits for the retry.
     service.redis.command::<()>(&["FLUSHALL"]).await;
+    let is_due = "SELECT EXISTS (SELECT FROM customers WHERE served = 0 AND retry_at <= now())";
+    eventually(4 * EVENTUALLY, async || !service.data.value::<bool>(is_due).await).await;
+    for locks in instances {
+        locks.drain(EVENTUALLY).await;
+    }
+    service.data.execute("UPDATE customers SET retry_at = retry_at - interval '10 min'").await;
+    service.start_instance().await;
     let mut mailed = service.mailed_once_served(CUSTOMERS).await;
+    assert!(mailed.len() <= 501, "{} mails", mailed.len());
+    mailed.dedup();
     assert_eq!(mailed, (1..=CUSTOMERS).collect::<Vec<_>>());
 
     service.redis.command::<()>(&["FLUSHALL"]).await;
-    mailed = service.mailed_once_served(CUSTOMERS).await;
-    assert_eq!(mailed, [0; 0]);
+    assert_eq!(service.mailed_once_served(CUSTOMERS).await, [0; 0]);
 }
 
 #[tokio::test]
