@@ -1,4 +1,5 @@
-//! `./test.sh` names a test that hangs, and ends it together with its servers and its other processes.
+//! `./test.sh` names a test that hangs, and ends it together with its servers and its other processes. A test that is
+//! only slow keeps its result.
 
 use std::{env, fs, future::ready, net::TcpStream, process::Command, time::Duration};
 
@@ -48,4 +49,28 @@ async fn a_test_that_hangs_is_named_and_fails_and_leaves_no_process() {
         ready((state.is_empty() || state.contains(&b'Z')) && value("ports: ").split(' ').all(is_closed))
     };
     eventually(Duration::from_secs(30), has_ended).await;
+}
+
+/// The kernel may delay the timeout of `read` by a thousandth. If input arrives in that time, Bash consumes a character,
+/// and then reports the timeout. A test cannot aim at that moment, so the first timed `read` imitates it.
+const LATE_TIMEOUT: &str = r#"
+    source ../scripts/runner.sh
+    read() {
+        [ "$1" = -rt ] || { builtin read "$@"; return; }
+        unset -f read
+        read -rn 1
+        return 142
+    }
+    run_watched sample "$0" sh -c "exit $1"
+"#;
+
+#[test]
+fn a_test_that_ends_together_with_a_period_keeps_its_result() {
+    let directory = TempDir::new();
+    let log = directory.path().join("log");
+    for status in [0, 101] {
+        let mut bash = Command::new("bash");
+        let output = bash.args(["-c", LATE_TIMEOUT]).arg(&log).arg(status.to_string()).output().unwrap();
+        assert_eq!(output.status.code(), Some(status), "{output:?}");
+    }
 }
