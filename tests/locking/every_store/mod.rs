@@ -47,6 +47,7 @@ mod operations;
 mod outages;
 mod records_and_holders;
 mod renewal;
+mod stopped_payments;
 mod trait_example;
 mod unfinished_work;
 mod waiting;

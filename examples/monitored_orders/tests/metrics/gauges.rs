@@ -134,6 +134,25 @@ fn each_key_of_a_list_and_each_permit_counts_as_held() {
 }
 
 #[test]
+fn a_success_that_a_drain_has_stopped_is_counted_as_not_recorded() {
+    with_exporter(async |read| {
+        let locks = LockManager::in_memory();
+        let work = async {
+            sleep(SECOND).await;
+            distlock::fail_if_draining().unwrap_err();
+            std::io::Result::Ok(())
+        };
+        let job = locks.lock("k").template("stopped").once(SECOND * 9).run_once(work);
+        let (result, ()) = tokio::join!(job, async {
+            sleep(SECOND / 2).await;
+            locks.drain(SECOND * 9).await;
+        });
+        result.unwrap().unwrap();
+        assert_eq!(read("distlock_not_marked_total{template=\"stopped\"}"), Some(1.0));
+    });
+}
+
+#[test]
 fn work_that_is_done_already_and_work_without_a_note_are_counted() {
     with_exporter(async |read| {
         let locks = LockManager::in_memory();
