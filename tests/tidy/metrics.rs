@@ -11,7 +11,9 @@ const ALERTS: &str = "docs/alerts.yml";
 fn names(text: &str) -> BTreeSet<String> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').filter(|word| {
         let name = word.strip_prefix("distlock_").unwrap_or_default();
-        matches!(name, "held" | "waiting") || name.ends_with("_total") || name.contains("_seconds")
+        matches!(name, "held" | "waiting" | "overdue")
+            || name.ends_with("_total")
+            || name.contains("_seconds")
     });
     words.map(|word| word.split_inclusive("_seconds").take(1).collect()).collect()
 }

@@ -107,6 +107,16 @@ fn the_default_features_do_not_depend_on_tokio_postgres() {
     assert_eq!(compiled_drivers(&[]), ["redis"]);
 }
 
+#[test]
+fn only_the_cron_feature_depends_on_croner_and_jiff() {
+    let has_either = |features| {
+        compiled_crates("distlock", features)
+            .iter()
+            .any(|name| name.starts_with("croner") || name.starts_with("jiff"))
+    };
+    assert!(has_either(&["--features", "cron"]) && !has_either(&[]));
+}
+
 /// Only `prefork` turns this feature on, to test that distlock is safe with it.
 #[test]
 fn no_other_package_turns_on_the_fast_rng_of_uuid() {

@@ -49,6 +49,7 @@ mod run_terminal;
 mod run_waiting;
 #[cfg(target_os = "linux")]
 mod scene;
+mod scheduled_jobs;
 mod semaphores;
 #[cfg(target_os = "linux")]
 mod slow_dns;
