@@ -1,5 +1,6 @@
 //! Tests the metrics through a real exporter.
 
+mod alerts;
 mod gauges;
 mod leaders;
 mod replay;
