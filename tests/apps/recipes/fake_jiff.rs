@@ -1,9 +1,9 @@
-//! Replaces the `jiff` crate in the nightly job, with a wall clock that starts at a fixed time, and can jump ahead of
-//! tokio's clock.
+//! A wall clock that starts at a fixed time, and can jump ahead of tokio's clock. It replaces the `jiff` crate in the previous
+//! release's nightly job, and the clock of `spawn_cron`.
 
 use std::{cell::Cell, time::Duration};
 
-pub(super) use jiff::{ZonedDateTime, tz};
+use distlock::LockManager;
 use tokio::time::Instant;
 
 thread_local! {
@@ -29,4 +29,16 @@ pub(super) fn set(time: &str) {
 /// Advances the wall clock but not tokio's clock, as a suspend does on Linux.
 pub(super) fn suspend(duration: Duration) {
     ORIGIN.set((Timestamp::now() + duration, Instant::now()));
+}
+
+pub(super) fn micros() -> u64 {
+    Timestamp::now().as_microsecond().unsigned_abs()
+}
+
+/// Calls `start` just before the latest 03:00 of the initial clock, so that the nightly job that it spawns runs at once.
+pub(super) fn start_before_the_last_night(locks: &LockManager, start: impl FnOnce()) {
+    let before: jiff::Timestamp = "2026-01-01T02:59:59.999Z".parse().unwrap();
+    locks.set_cron_clock(move || before.as_microsecond().unsigned_abs());
+    start();
+    locks.set_cron_clock(micros);
 }

@@ -1,17 +1,15 @@
 use std::time::Duration;
 
-use distlock::distributed_lock;
+use distlock::{LockManager, distributed_lock};
 
-/// Runs about once a minute across all instances. If the server is down, the error is logged and the next tick retries.
-#[distributed_lock(key = "reminders", ttl = "50s", at_least = "50s", on_busy = skip, on_error = log, detach, max_hold = "10m")]
-async fn send_reminders() {
-    send_due_emails().await;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+fn start_reminders(locks: &LockManager) {
+    locks.spawn_loop(Duration::from_secs(5), send_reminders);
 }
 
-async fn every_minute() {
-    let mut minute = tokio::time::interval(Duration::from_secs(60));
-    loop {
-        minute.tick().await;
-        send_reminders().await;
-    }
+/// Starts every 60 to 65 s across all instances.
+#[distributed_lock(key = "reminders", ttl = "1m", at_least = "1m", on_busy = skip, max_hold = "10m")]
+async fn send_reminders() -> Result<(), BoxError> {
+    send_due_emails().await
 }

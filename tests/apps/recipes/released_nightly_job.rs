@@ -1,4 +1,4 @@
-//! When the nightly job of `docs/jobs.md` runs, with its own cron string and with others.
+//! The previous release's recipe for a nightly job keeps working, and moving from it to `spawn_cron` repeats no run.
 
 use std::{
     cell::{Cell, RefCell},
@@ -10,7 +10,7 @@ use tokio::time::{advance, sleep};
 
 use super::fake_jiff as jiff;
 
-include!("short/nightly_job.rs");
+include!("released/nightly_job.rs");
 
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3600);
@@ -97,12 +97,38 @@ async fn a_time_that_the_clocks_skip_or_repeat_runs_once() {
     assert_eq!(runs, ["10-24 00:30", "10-25 00:30", "10-26 01:30"]);
 }
 
-/// The previous release's recipe has the same key, which a rolling deployment relies on.
+/// Starts an instance on which `spawn_cron` has replaced the recipe.
+fn start_new(store: &MemoryStore) -> LockManager {
+    let locks = LockManager::builder().store(store.clone()).build().unwrap();
+    locks.set_cron_clock(jiff::micros);
+    let job = async |due: ::jiff::ZonedDateTime| {
+        sleep(MINUTE).await;
+        delete_old_rows(due.timestamp().as_second()).await.map(drop)
+    };
+    locks.lock("nightly").max_hold(HOUR).spawn_cron("0 3 * * *", "Europe/London", job).unwrap();
+    locks
+}
+
 #[tokio::test(start_paused = true)]
-async fn the_key_has_the_scheduled_time_in_unix_seconds() {
-    let locks = start(&MemoryStore::new()).await;
-    sleep(MINUTE).await;
-    assert!(locks.forget("nightly:1767236400").await.unwrap());
+async fn a_rolling_deployment_to_spawn_cron_and_a_rollback_repeat_no_run() {
+    let store = MemoryStore::new();
+    let old = start(&store).await;
+    sleep(HOUR).await;
+    // Both versions are up at 03:00, when `spawn_cron` is the first to start.
+    let new = start_new(&store);
+    sleep(6 * HOUR).await;
+    assert_eq!(take_runs(), ["01-01 03:00", "01-02 03:00"]);
+
+    // The recipe serves the next night alone, and `spawn_cron` then finds that time missed.
+    new.drain(MINUTE).await;
+    sleep(24 * HOUR).await;
+    old.drain(MINUTE).await;
+    let new = start_new(&store);
+    sleep(24 * HOUR).await;
+    new.drain(MINUTE).await;
+    start(&store).await;
+    sleep(HOUR).await;
+    assert_eq!(take_runs(), ["01-03 03:00", "01-04 03:00"]);
 }
 
 #[tokio::test(start_paused = true)]
