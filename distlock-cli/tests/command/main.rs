@@ -28,6 +28,8 @@ mod run_failover;
 #[cfg(target_os = "linux")]
 mod run_file;
 #[cfg(target_os = "linux")]
+mod run_group;
+#[cfg(target_os = "linux")]
 mod run_job_control;
 #[cfg(target_os = "linux")]
 mod run_kills;

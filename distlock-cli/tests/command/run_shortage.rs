@@ -11,11 +11,6 @@ use crate::{
     scene::{Job, Process, Scene, Store},
 };
 
-fn supervisor_in(scene: &Scene) -> Process {
-    let mut all = scene.distlock_processes().into_iter();
-    all.find(|process| process.command_line().contains("__holder")).expect("a supervisor")
-}
-
 /// Lets a process open nothing more, and returns a function that ends the shortage.
 fn take_descriptors_from(process: Process) -> impl FnOnce() {
     let (process, normal) = (Pid::from_raw(process.0), getrlimit(Resource::Nofile));
@@ -75,7 +70,7 @@ async fn start_with_stubborn_child(scene: &Scene, flags: &str) -> Job {
 async fn stop_during_shortage(flags: &str, stop: impl FnOnce(&Job)) -> i32 {
     let scene = Scene::new(Store::Redis);
     let job = start_with_stubborn_child(&scene, flags).await;
-    let _never_ends = take_descriptors_from(supervisor_in(&scene));
+    let _never_ends = take_descriptors_from(scene.supervisor());
     stop(&job);
     scene.started("command").await.exited().await;
     scene.assert_freed("during the shortage").await;
@@ -96,7 +91,7 @@ async fn after_max_hold_the_descendants_are_killed_without_a_spare_descriptor() 
 async fn stop_while_reads_fail(flags: &str, stop: impl FnOnce(&Job)) -> i32 {
     let scene = Scene::new(Store::Redis);
     let job = start_with_stubborn_child(&scene, flags).await;
-    let id = supervisor_in(&scene).0;
+    let id = scene.supervisor().0;
     let fault = format!("-P /proc/{id}/task/{id}/children -e inject=read:error=ENOMEM");
     let _strace = scene
         .script(&format!("echo $$ >strace.pid; exec strace -o trace -p {id} {fault} 2>strace.log"))
@@ -156,7 +151,7 @@ async fn a_job_that_ends_during_a_shortage_is_recorded_afterwards() {
     let job = "distlock run k --ttl 10m --once 1h -- step work";
     let _job = scene.start_job(false, job).await;
     let work = scene.started("work").await;
-    let end_shortage = take_descriptors_from(supervisor_in(&scene));
+    let end_shortage = take_descriptors_from(scene.supervisor());
     scene.finish("work", 0);
     work.exited().await;
     // A slow host only makes the test see fewer retries.

@@ -182,6 +182,12 @@ impl Scene {
         Process::all_with(&self.marker()).into_iter().filter(|process| process.is_distlock()).collect()
     }
 
+    /// Returns the process that has the lease.
+    pub(crate) fn supervisor(&self) -> Process {
+        let mut all = self.distlock_processes().into_iter();
+        all.find(|process| process.command_line().contains("__holder")).expect("a supervisor")
+    }
+
     /// Deletes `k` on Redis.
     pub(crate) async fn delete_key(&self) {
         assert_eq!(self.server.as_ref().expect("Redis").command::<u8>(&["DEL", "lock:k"]).await, 1);
@@ -309,6 +315,13 @@ impl Process {
             .is_ok_and(|exe| exe.to_string_lossy().starts_with(&*binary.to_string_lossy()))
     }
 
+    /// Returns the `strace` that is attached to this process.
+    pub(crate) fn tracer(self) -> Self {
+        let status = fs::read_to_string(self.path("status")).expect("a live process");
+        let id = status.lines().find_map(|line| line.strip_prefix("TracerPid:")?.trim().parse().ok());
+        Self(id.filter(|id| *id > 0).expect("a tracer"))
+    }
+
     pub(crate) fn command_line(self) -> String {
         fs::read_to_string(self.path("cmdline")).unwrap_or_default().replace('\0', " ")
     }
@@ -329,6 +342,11 @@ impl Process {
 
     pub(crate) async fn resumed(self) {
         eventually(SOON, async || self.stat(3) != Some('T')).await;
+    }
+
+    /// Waits until the process blocks, which it only does after it has handled the signals that were sent to it.
+    pub(crate) async fn asleep(self) {
+        eventually(SOON, async || self.stat(3) == Some('S')).await;
     }
 
     pub(crate) async fn exited(self) {
