@@ -77,3 +77,14 @@ async fn a_dump_that_fails_halfway_keeps_the_old_backup_and_is_not_recorded() {
     assert_eq!(run_to_the_end(&scene, "retry", 0).await.status, 0);
     assert_eq!(backup(&scene).await, "first half of retry\nsecond half of retry\n");
 }
+
+#[tokio::test]
+async fn an_entry_that_is_started_hourly_makes_one_backup_a_day() {
+    let scene = host_with_a_backup().await;
+    scene.write("pg_dump", r#"echo "$DUMP""#);
+    for hour in 0..24 {
+        assert_eq!(run_entry(&scene, &hour.to_string()).await.status, 0);
+        scene.let_hours_pass(1).await;
+    }
+    assert_eq!(backup(&scene).await, "0\n");
+}

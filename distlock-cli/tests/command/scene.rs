@@ -193,6 +193,15 @@ impl Scene {
         assert_eq!(self.server.as_ref().expect("Redis").command::<u8>(&["DEL", "lock:k"]).await, 1);
     }
 
+    /// Makes every key on Redis expire earlier, as if this many hours had passed.
+    pub(crate) async fn let_hours_pass(&self, hours: u64) {
+        let script = "
+            for _, key in ipairs(redis.call('KEYS', '*')) do
+                redis.call('PEXPIRE', key, redis.call('PTTL', key) - ARGV[1] * 3600000)
+            end";
+        self.server.as_ref().expect("Redis").command::<()>(&["EVAL", script, "0", &hours.to_string()]).await;
+    }
+
     /// Waits for `k`, and returns whether it was acquired. Panics if a step is alive under the new lock.
     pub(crate) async fn next_run(&self, wait: &str, case: &str) -> bool {
         let next = self.call(&format!("distlock run k --wait {wait} -- flock -n -E 9 work true")).await;
