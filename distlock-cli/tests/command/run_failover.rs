@@ -18,7 +18,7 @@ async fn a_release_during_the_pause_reaches_the_new_primary() {
     let mut running = Running::start(distlock_at(&url, &arguments).stdin(Stdio::piped())).await;
 
     let script = PAGE.split("```").find(|block| block.contains("CLIENT PAUSE")).expect("the commands");
-    let (pause, failover) = script.trim_end().rsplit_once('\n').expect("two commands");
+    let (pause, failover) = script.split_once("&&").expect("two commands that start together");
     watched.redis_cli(pause).await;
     // A pause can overrun by a tick of the server's timer, which must not decide whether the release times out.
     sleep(Duration::from_millis(500)).await;

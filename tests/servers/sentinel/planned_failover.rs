@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use distlock::LockManager;
-use test_support::{RedisServer, Watched, eventually};
+use test_support::{Watched, eventually};
 
 use super::SOON;
 use crate::payments::Payments;
@@ -31,14 +31,10 @@ async fn a_fixed_number_of_all_replicas_keeps_every_record() {
     payments.assert_none_is_repeated().await;
 }
 
-/// Only Valkey 9 has the coordinated failover, so each server runs the commands that the page has for it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_commands_of_the_manual_lose_no_release() {
     let watched = Watched::start_for_planned_failover().await;
-    let info: String = watched.servers[0].command(&["INFO", "server"]).await;
-    let is_valkey_9 = info.contains("valkey_version:") && RedisServer::version()[0] >= 9;
-    let marker = if is_valkey_9 { "COORDINATED" } else { "CLIENT PAUSE" };
-    let script = PAGE.split("```").find(|block| block.contains(marker)).expect("the commands");
+    let script = PAGE.split("```").find(|block| block.contains("CLIENT PAUSE")).expect("the commands");
 
     let locks = LockManager::connect(format!("{}?ttl=10m&connect_timeout=20s", watched.url())).await.unwrap();
     let keys: Vec<_> = (0..100).map(|number| number.to_string()).collect();

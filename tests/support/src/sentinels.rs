@@ -83,7 +83,8 @@ impl Watched {
     ///
     /// If a line has another host than `PRIMARY` or `SENTINEL`, or its command fails.
     pub async fn redis_cli(&self, script: &str) {
-        for arguments in script.lines().filter_map(|line| line.strip_prefix("redis-cli ")) {
+        let commands = script.lines().map(|line| line.trim_end_matches("&&").trim());
+        for arguments in commands.filter_map(|command| command.strip_prefix("redis-cli ")) {
             match &arguments.split(' ').collect::<Vec<_>>()[..] {
                 ["-h", "PRIMARY", command @ ..] => self.servers[0].command::<()>(command).await,
                 ["-h", "SENTINEL", "-p", _, command @ ..] => self.sentinels[0].command::<()>(command).await,
