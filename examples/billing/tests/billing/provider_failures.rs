@@ -146,6 +146,27 @@ async fn five_seconds_of_saved_errors_leave_few_charges_pending() {
     service.audit((1..=160).map(|customer| (customer, BASIC))).await;
 }
 
+/// Each pending charge keeps getting its saved error, so none of them can end the pause.
+#[tokio::test]
+async fn the_logged_remedy_ends_a_pause_that_saved_errors_keep_up() {
+    let (_redis, service) = Service::on_redis().await;
+    service.subscribe([1], BASIC).await;
+    service.provider.log().outage = Some(Outage::SavedErrors);
+    let instance = service.start().await;
+    let has_pause = "SELECT EXISTS (SELECT FROM pauses)";
+    eventually(EVENTUALLY, async || service.postgres.value::<bool>(has_pause).await).await;
+    service.postgres.execute("UPDATE pauses SET until = until + interval '18 hours'").await;
+    service.provider.log().outage = None;
+    service.subscribe(2..=5, BASIC).await;
+
+    eventually(EVENTUALLY, || ready(instance.output().contains("renewals are paused"))).await;
+    assert_eq!(count(&service, "paid").await, 0);
+    let output = instance.output();
+    let remedy = output.split_once("to resume, run `").and_then(|(_, rest)| rest.split('`').next());
+    service.postgres.execute(remedy.expect("a remedy")).await;
+    eventually(EVENTUALLY, async || service.customers_with("paid").await == [2, 3, 4, 5]).await;
+}
+
 #[tokio::test]
 async fn a_redirect_to_a_maintenance_page_is_no_payment() {
     let (_redis, service) = Service::on_redis().await;
