@@ -31,6 +31,9 @@ use crate::{
 /// page on a slow connection still finds its view.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The longest pause after a failed scan. With a long `--every`, the error would otherwise outlast the outage.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
 /// The views of one subject.
 pub(super) struct Views {
     subject: Subject,
@@ -78,8 +81,10 @@ impl Views {
         let mut watcher = Watcher::new(self.subject);
         loop {
             let filters: Vec<_> = self.entries().keys().cloned().collect();
+            let mut has_failed = false;
             if !filters.is_empty() {
                 let seen = watcher.scan(manager, &options.prefix, &filters).await;
+                has_failed = seen.iter().any(|view| view.error.is_some());
                 for (filter, view) in filters.iter().zip(&seen) {
                     let json = to_json(servers, options, filter, view).into();
                     if let Some(entry) = self.entries().get_mut(filter) {
@@ -87,7 +92,8 @@ impl Views {
                     }
                 }
             }
-            let _ = timeout(options.every + watcher.extra_pause(), self.scan_requested.notified()).await;
+            let pause = if has_failed { options.every.min(RETRY_DELAY) } else { options.every };
+            let _ = timeout(pause + watcher.extra_pause(), self.scan_requested.notified()).await;
         }
     }
 
@@ -136,15 +142,15 @@ fn row_to_json(Row { lock, ttl }: &Row, filter: &str) -> Value {
     object
 }
 
-/// Returns all holders of a small semaphore. Of a large one, returns the oldest holders that match the filter, because a
-/// stuck holder is among those.
+/// Returns a semaphore's holders, oldest first, because a stuck holder is among the oldest. Of a large semaphore, this only
+/// returns the oldest holders that match the filter.
 fn listed_holders<'a>(lock: &'a Lock, filter: &str) -> Vec<&'a Holder> {
     let mut holders: Vec<_> = lock.holders().iter().collect();
     if holders.len() > MAX_LISTED_HOLDERS {
         holders.retain(|holder| is_match(holder, filter));
-        holders.sort_by_key(|holder| (holder.since.is_none(), holder.since));
-        holders.truncate(MAX_LISTED_HOLDERS);
     }
+    holders.sort_by_key(|holder| (holder.since.is_none(), holder.since));
+    holders.truncate(MAX_LISTED_HOLDERS);
     holders
 }
 

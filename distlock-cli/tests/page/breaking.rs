@@ -60,7 +60,7 @@ async fn the_dialog_preselects_a_permit_only_if_the_filter_leaves_one_holder() {
     browser.type_into("#filter", "web-3").await;
     browser.click(".lock .break").await;
     browser.click("#confirm-yes").await;
-    browser.wait_to_see("broke the lock").await;
+    browser.wait_to_see("broke permit 2 of provider held by web-3:305").await;
     let left = load.manager("operator").await.inspect_all("provider").await.unwrap();
     let left: Vec<_> = left.iter().filter_map(|holder| holder.label.as_deref()).collect();
     assert_eq!(left, ["web-1:311", "web-2:298"]);
@@ -166,6 +166,25 @@ async fn the_record_of_a_locked_key_can_be_removed() {
     browser.wait_to_see("nightly can run again").await;
     browser.wait_to_see("no completion records").await;
     assert!(load.server.has("lock:nightly").await);
+    browser.close().await;
+}
+
+#[tokio::test]
+async fn a_record_that_was_replaced_is_not_reported_as_gone() {
+    let load = Load::start().await;
+    load.complete("nightly", "web-1:311").await;
+    let browser = Browser::start().await;
+    browser.open(&load.address).await;
+    browser.click("#subject option[value=records]").await;
+    browser.wait_to_see("web-1:311").await;
+    browser.click(".record .break").await;
+    assert!(load.manager("operator").await.forget("nightly").await.unwrap());
+    load.complete("nightly", "web-2:298").await;
+    browser.click("#confirm-yes").await;
+    browser
+        .wait_to_see("failed to remove the completion record of nightly: a newer record has replaced it")
+        .await;
+    browser.wait_to_see("web-2:298").await;
     browser.close().await;
 }
 

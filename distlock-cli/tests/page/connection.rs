@@ -101,6 +101,38 @@ async fn an_old_view_shows_its_age() {
 }
 
 #[tokio::test]
+async fn a_failed_scan_is_retried_before_a_long_interval_has_passed() {
+    let mut load = Load::start_at(RedisServer::url, &["--every", "1h"]).await;
+    let browser = Browser::start().await;
+    load.server.stop();
+    browser.open(&load.address).await;
+    browser.wait_to_see("lock store error").await;
+    load.server.restart();
+    browser.wait_to_see("no locks are held").await;
+    browser.close().await;
+}
+
+#[tokio::test]
+async fn a_list_whose_filter_is_cleared_during_an_outage_is_marked_as_partial() {
+    const ROWS: &str = "document.querySelectorAll('.lock').length";
+    let load = Load::start_at(RedisServer::url, &["--every", "200ms"]).await;
+    load.hold_many().await;
+    let browser = Browser::start().await;
+    browser.open(&load.address).await;
+    browser.type_into("#filter", "7").await;
+    // The page filters by itself at first, and still has all rows then.
+    browser.wait_for(&format!("view?.filter === '7' && {ROWS} === 19")).await;
+    load.server.pause();
+    browser.wait_to_see("This list is out of date").await;
+    // This is a backspace.
+    browser.type_into("#filter", "\u{e003}").await;
+    browser.wait_to_see(r#"showing only the matches for "7""#).await;
+    load.server.resume();
+    browser.wait_for(&format!("{ROWS} === 100 && !document.body.innerText.includes('showing only')")).await;
+    browser.close().await;
+}
+
+#[tokio::test]
 async fn the_dimmed_list_keeps_its_scroll_position_open_semaphore_and_focus_while_redis_is_paused() {
     const STATE: &str = "[scrollY, document.querySelectorAll('.lock').length, \
         document.querySelector('details')?.open, document.activeElement.tagName]";

@@ -287,6 +287,26 @@ async fn the_dialog_and_the_row_say_that_they_list_only_some_holders() {
 }
 
 #[tokio::test]
+async fn a_small_semaphore_lists_its_oldest_holder_first() {
+    let load = Load::start().await;
+    let acquire = async |owner| {
+        // Ages are in whole milliseconds.
+        sleep(Duration::from_millis(2)).await;
+        load.manager(owner).await.lock("provider").permits(2).acquire().await.unwrap()
+    };
+    let (first, _stuck) = (acquire("first").await, acquire("stuck").await);
+    first.release().await.unwrap();
+    let _newest = acquire("newest").await;
+
+    let browser = Browser::start().await;
+    browser.open(&load.address).await;
+    browser.wait_to_see("2 held").await;
+    let listed = "[...document.querySelectorAll('.permit')].map((item) => item.textContent)";
+    assert_eq!(browser.eval(listed).await, json!(["permit 1: stuck", "permit 0: newest"]));
+    browser.close().await;
+}
+
+#[tokio::test]
 async fn a_large_semaphore_lists_its_oldest_holders() {
     let load = Load::start().await;
     let acquire = async |owner, count| {
