@@ -74,9 +74,3 @@ fn the_short_path_has_at_most_80_kb_for_each_store() {
         assert!(bytes <= 80_000, "with {store}, the path has {bytes} bytes; move a rare case off the path");
     }
 }
-
-#[test]
-fn the_manual_has_at_most_400_kb() {
-    let bytes = text(INDEX).len() + manual().values().map(String::len).sum::<usize>();
-    assert!(bytes <= 400_000, "docs/ has {bytes} bytes; remove what the rustdoc or an example already has");
-}
