@@ -17,17 +17,19 @@ macro_rules! on_every_store {
         on_every_store!(@servers_and [] $test);
     };
     (@servers_and [$($other:ident)?] $test:ident) => {
-        on_every_store!(@each [$($other)? file redis postgres pgbouncer] $test);
+        mod $test {
+            on_every_store!(@each #[tokio::test] [$($other)? file redis postgres pgbouncer] $test);
+            // As in production. Only this combination batches commands, and drives the connection on another thread.
+            on_every_store!(@each #[tokio::test(flavor = "multi_thread", worker_threads = 2)] [remote_redis] $test);
+        }
     };
-    (@each [$($store:ident)+] $test:ident) => {
-        mod $test {$(
-            #[tokio::test]
-            async fn $store() {
-                let test = Box::pin(super::$test(crate::every_store::fixture::Fixture::$store()));
-                test_support::in_time(crate::every_store::TIMEOUT * 6, test).await;
-            }
-        )+}
-    };
+    (@each #[$runtime:meta] [$($store:ident)+] $test:ident) => {$(
+        #[$runtime]
+        async fn $store() {
+            let test = Box::pin(super::$test(crate::every_store::fixture::Fixture::$store()));
+            test_support::in_time(crate::every_store::TIMEOUT * 6, test).await;
+        }
+    )+};
 }
 
 mod blocking;

@@ -25,8 +25,7 @@ const TASKS: u64 = 64;
 
 /// Returns a manager that has loaded its scripts, and never looks for replicas.
 async fn connect(server: &RedisServer) -> LockManager {
-    // distlock takes this short form of the loopback address for the name of another host.
-    let locks = long_timeouts::connect(format!("redis://127.1:{}/?replicas=0", server.port())).await.unwrap();
+    let locks = long_timeouts::connect(format!("{}?replicas=0", server.remote_url())).await.unwrap();
     locks.lock("first").run(async {}).await.unwrap();
     locks
 }

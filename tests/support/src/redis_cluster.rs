@@ -10,7 +10,7 @@ use std::{
 use redis::FromRedisValue;
 
 use crate::{
-    Gate, RedisServer, Role,
+    Gate, REMOTE_HOST, RedisServer, Role,
     ports::{cluster_ports, free_port},
     redis_server::is_redis_7,
 };
@@ -157,6 +157,21 @@ impl RedisCluster {
         let ports = &self.ports[..self.primaries];
         let hosts: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
         format!("redis-cluster://{}", hosts.join(","))
+    }
+
+    /// Returns the [`url`](Self::url) with [`REMOTE_HOST`], and makes the nodes [omit their hosts](Self::omit_hosts).
+    pub async fn remote_url(&self) -> String {
+        self.omit_hosts().await;
+        self.url().replace("127.0.0.1", REMOTE_HOST)
+    }
+
+    /// Makes the slot map list only ports, so that clients use the host in their URL for all nodes. This has no effect
+    /// before Redis 7.
+    pub async fn omit_hosts(&self) {
+        for server in &self.servers {
+            let set = ["CONFIG", "SET", "cluster-preferred-endpoint-type", "unknown-endpoint"];
+            let _ = server.try_command::<()>(&set).await;
+        }
     }
 
     /// The port that a server tells its clients.

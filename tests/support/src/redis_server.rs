@@ -23,6 +23,10 @@ use crate::{
     temp_dir::create_directory,
 };
 
+/// A short form of the loopback address, which distlock takes for the name of another host. It then sets `TCP_NODELAY`, and
+/// batches commands on a multi-thread runtime.
+pub const REMOTE_HOST: &str = "127.1";
+
 /// A Redis server on a free port, with an empty data set. It is killed, and its files are removed, when the
 /// value is dropped and when this process ends in any way, `kill -9` included.
 pub struct RedisServer {
@@ -304,6 +308,11 @@ impl RedisServer {
     /// Returns `redis://127.0.0.1:port/`.
     pub fn url(&self) -> String {
         format!("redis://127.0.0.1:{}/", self.port)
+    }
+
+    /// Returns the [`url`](Self::url) with [`REMOTE_HOST`].
+    pub fn remote_url(&self) -> String {
+        format!("redis://{REMOTE_HOST}:{}/", self.port)
     }
 
     /// Returns the [`url`](Self::url) with distlock's network timeouts raised, for a test that is not about them.
