@@ -1,7 +1,7 @@
 //! Redis Cluster, where callers also share the request for the slot map.
 
 use distlock::LockManager;
-use test_support::{Callers, DelayingProxy, RedisCluster, RedisServer, Traffic, eventually};
+use test_support::{Callers, DelayingProxy, REMOTE_HOST, RedisCluster, RedisServer, Traffic, eventually};
 use tokio::{task::spawn_blocking, time::sleep};
 
 use super::{FEW, LONG_OUTAGE, SECOND, distant, plain_locks, recovers_from};
@@ -29,11 +29,12 @@ impl DistantCluster {
             })
             .await;
         }
+        cluster.omit_hosts().await;
         Self { cluster, proxies }
     }
 
     fn manager(&self) -> LockManager {
-        let url = format!("redis-cluster://127.0.0.1:{}", self.proxies[1].port());
+        let url = format!("redis-cluster://{REMOTE_HOST}:{}", self.proxies[1].port());
         LockManager::builder().url(url).build().unwrap()
     }
 
@@ -45,7 +46,7 @@ impl DistantCluster {
     }
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn a_manager_that_was_built_during_a_freeze_gets_its_slot_map_afterwards() {
     let far = DistantCluster::start(RedisCluster::start, 60).await;
     far.cluster.primaries().for_each(RedisServer::pause);
@@ -57,10 +58,11 @@ async fn a_manager_that_was_built_during_a_freeze_gets_its_slot_map_afterwards()
 }
 
 /// Such a call starts by reading the completion record. Only the timeout of that read shows that the primary is gone.
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn fenced_once_calls_that_are_dropped_before_the_response_timeout_follow_a_failover() {
     let cluster = spawn_blocking(RedisCluster::start_with_replicas).await.unwrap();
-    let locks = LockManager::builder().url(cluster.url()).response_timeout(2 * SECOND).build().unwrap();
+    let locks =
+        LockManager::builder().url(cluster.remote_url().await).response_timeout(2 * SECOND).build().unwrap();
     let primary = cluster.first_owner_of(cluster.slot_of("{job}").await);
     let traffic = Traffic::start(Callers { timeout: SECOND, ..Callers::patient(5) }, move |caller| {
         let call =

@@ -2,6 +2,9 @@
 //!
 //! Each test has distance, calls that start at a fixed rate, and a fault that ends. Without one of these, a process that
 //! never recovers looks healthy. The ignored tests are `./test.sh long recovery`, and print their recovery times.
+//!
+//! As in production, Redis counts as remote and the runtime has several threads, so commands are batched. Only the primary
+//! that sentinels report counts as local.
 
 use std::time::Duration;
 

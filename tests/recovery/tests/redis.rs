@@ -5,7 +5,7 @@ use std::{fs, pin::Pin, time::Duration};
 use distlock::{LockManager, Tls};
 use futures_util::{Stream, StreamExt, future::join_all, stream};
 use redis::{BasicAuth, RedisResult, StreamingCredentialsProvider};
-use test_support::{DelayingProxy, Proxy, RedisServer, TempDir, Watched, free_port};
+use test_support::{DelayingProxy, Proxy, REMOTE_HOST, RedisServer, TempDir, Watched, free_port};
 use tokio::time::{Instant, sleep};
 
 use super::{FEW, LONG_OUTAGE, SECOND, assert_held_until, distant, hold, plain_locks, recovers_from};
@@ -17,7 +17,7 @@ async fn freeze(server: &RedisServer, time: Duration) {
 }
 
 fn hosts(proxies: &[DelayingProxy]) -> String {
-    proxies.iter().map(|proxy| format!("127.0.0.1:{}", proxy.port())).collect::<Vec<_>>().join(",")
+    proxies.iter().map(|proxy| format!("{REMOTE_HOST}:{}", proxy.port())).collect::<Vec<_>>().join(",")
 }
 
 /// Fetches a token for each connection, as the provider of a cloud's identity service may.
@@ -32,13 +32,13 @@ impl StreamingCredentialsProvider for SlowCredentials {
     }
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn calls_succeed_and_leases_survive_after_a_freeze() {
     const TTL: Duration = Duration::from_secs(12);
     let server = RedisServer::start();
     let far = distant(server.port(), 60).await;
     let counter = Proxy::to(far.port()).await;
-    let locks = LockManager::builder().url(counter.url()).build().unwrap();
+    let locks = LockManager::builder().url(counter.remote_url()).build().unwrap();
     let (leases, began) = (hold(&locks, "plain", 30, TTL).await, Instant::now());
     let traffic = plain_locks(&locks, "order", FEW);
 
@@ -50,12 +50,12 @@ async fn calls_succeed_and_leases_survive_after_a_freeze() {
     assert!(counter.accepted() < 30, "{} connections", counter.accepted());
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn a_manager_that_was_built_during_a_freeze_connects_afterwards() {
     let server = RedisServer::start();
     let far = distant(server.port(), 60).await;
     server.pause();
-    let locks = LockManager::builder().url(far.url()).build().unwrap();
+    let locks = LockManager::builder().url(far.remote_url()).build().unwrap();
     let traffic = plain_locks(&locks, "order", FEW);
     freeze(&server, 2 * SECOND).await;
     traffic.recovery(SECOND).await;
@@ -63,12 +63,12 @@ async fn a_manager_that_was_built_during_a_freeze_connects_afterwards() {
 }
 
 /// The credentials take most of the connect timeout, so only an attempt that gets its full time can succeed.
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn calls_succeed_after_a_restart_although_credentials_are_slow() {
     let mut server = RedisServer::start_with(&["--requirepass", "secret"]);
     let far = distant(server.port(), 20).await;
     let credentials = SlowCredentials(Duration::from_millis(700));
-    let locks = LockManager::builder().url(far.url()).credentials(credentials).build().unwrap();
+    let locks = LockManager::builder().url(far.remote_url()).credentials(credentials).build().unwrap();
     let traffic = plain_locks(&locks, "order", FEW);
     traffic.recovery(SECOND / 2).await;
     server.stop();
@@ -82,7 +82,7 @@ async fn calls_succeed_after_a_restart_although_credentials_are_slow() {
 async fn long_freeze() {
     let server = RedisServer::start();
     let far = distant(server.port(), 20).await;
-    let manager = async || LockManager::connect(far.url()).await.unwrap();
+    let manager = async || LockManager::connect(far.remote_url()).await.unwrap();
     recovers_from("Redis, frozen", manager, freeze(&server, LONG_OUTAGE)).await;
 }
 
@@ -93,7 +93,7 @@ async fn long_outage() {
     let server = RedisServer::start();
     let switch = Proxy::to(server.port()).await;
     let far = distant(switch.port(), 20).await;
-    let manager = async || LockManager::connect(far.url()).await.unwrap();
+    let manager = async || LockManager::connect(far.remote_url()).await.unwrap();
     let outage = async {
         switch.redirect(free_port());
         switch.cut();
@@ -106,7 +106,7 @@ async fn long_outage() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long"]
 async fn long_freeze_with_tls() {
-    let identity = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    let identity = rcgen::generate_simple_self_signed(["redis.test".to_owned()]).unwrap();
     let (files, port) = (TempDir::new(), free_port());
     let pem = files.path().join("server.pem").display().to_string();
     fs::write(&pem, identity.cert.pem() + &identity.signing_key.serialize_pem()).unwrap();
@@ -114,7 +114,8 @@ async fn long_freeze_with_tls() {
     let server =
         RedisServer::start_with(&[listener, ["--tls-cert-file", &pem, "--tls-key-file", &pem]].concat());
     let far = distant(port, 20).await;
-    let (url, tls) = (far.url().replace("redis", "rediss"), || Tls::new().ca(identity.cert.pem()));
+    let url = far.remote_url().replace("redis", "rediss");
+    let tls = || Tls::new().ca(identity.cert.pem()).server_name("redis.test");
     let manager = async || LockManager::builder().url(&url).tls(tls()).connect().await.unwrap();
     recovers_from("Redis with TLS, frozen", manager, freeze(&server, LONG_OUTAGE)).await;
 }

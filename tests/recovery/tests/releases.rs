@@ -38,7 +38,7 @@ async fn manager(url: String, ttl: Duration) -> LockManager {
 
 async fn drain_on_silent_redis(leases: usize, ttl: Duration, per_second: u32, stall: Duration) -> Duration {
     let server = RedisServer::start();
-    let locks = manager(server.url(), ttl).await;
+    let locks = manager(server.remote_url(), ttl).await;
     let stall = async {
         server.pause();
         sleep(stall).await;
@@ -63,15 +63,15 @@ async fn drain_on_silent_postgres(
     took
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn a_drain_returns_although_redis_stays_silent() {
     drain_on_silent_redis(100, 2 * SHORT_TTL, 400, 2 * SECOND).await;
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn a_drain_after_a_stall_leaves_nothing_on_redis() {
     let server = RedisServer::start();
-    let locks = manager(server.url(), SHORT_TTL).await;
+    let locks = manager(server.remote_url(), SHORT_TTL).await;
     let stall = async {
         server.pause();
         sleep(5 * SECOND).await;
@@ -118,7 +118,7 @@ async fn long_pause_of_writes_while_jobs_end() {
     for (jobs, per_second) in [(30, 150), (300, 1500)] {
         let server = RedisServer::start();
         let far = distant(server.port(), 100).await;
-        let locks = LockManager::connect(far.url()).await.unwrap();
+        let locks = LockManager::connect(far.remote_url()).await.unwrap();
         let running = hold(&locks, "job", jobs as usize, DEFAULT_TTL).await;
         let _traffic = plain_locks(&locks, "order", Callers::patient(per_second));
         sleep(SECOND).await;

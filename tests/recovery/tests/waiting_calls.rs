@@ -12,7 +12,7 @@ use std::{
 
 use distlock::{LockError, LockManager, distributed_lock};
 use futures_util::{StreamExt, stream};
-use test_support::{Callers, RedisServer, Traffic};
+use test_support::{Callers, REMOTE_HOST, RedisServer, Traffic};
 use tokio::{
     sync::Semaphore,
     time::{Instant, sleep},
@@ -113,7 +113,7 @@ async fn freeze(server: &RedisServer) {
 
 async fn no_call_fails_in_a_freeze(kind: Kind, per_second: u32) {
     let server = RedisServer::start();
-    let traffic = Service::connect(&server.url()).await.traffic(kind, Callers::patient(per_second));
+    let traffic = Service::connect(&server.remote_url()).await.traffic(kind, Callers::patient(per_second));
     sleep(2 * SECOND).await;
     freeze(&server).await;
     let recovery = traffic.recovery(3 * SECOND).await;
@@ -123,7 +123,7 @@ async fn no_call_fails_in_a_freeze(kind: Kind, per_second: u32) {
 
 async fn no_call_fails_in_a_batch(kind: Kind, calls: u64, limit: usize) {
     let server = RedisServer::start();
-    let (service, began) = (Service::connect(&server.url()).await, Instant::now());
+    let (service, began) = (Service::connect(&server.remote_url()).await, Instant::now());
     let failed = service.batch(kind, calls, limit).await;
     let took = began.elapsed();
     println!("Redis, {calls} waiting calls, {limit} at a time, {kind:?}: {failed} failed in {took:.1?}");
@@ -172,7 +172,7 @@ async fn long_batch_of_once_calls_that_start_together() {
 #[ignore = "long"]
 async fn long_loss_of_a_redlock_majority() {
     let servers = [(); 3].map(|()| RedisServer::start());
-    let hosts = servers.each_ref().map(|server| format!("127.0.0.1:{}", server.port())).join(",");
+    let hosts = servers.each_ref().map(|server| format!("{REMOTE_HOST}:{}", server.port())).join(",");
     let service = Service::connect(&format!("redlock://{hosts}?restart_delay=0")).await;
     let traffic = service.traffic(Kind::Plain, Callers::patient(2000));
     sleep(2 * SECOND).await;
@@ -196,7 +196,7 @@ async fn long_loss_of_a_redlock_majority() {
 #[ignore = "long"]
 async fn long_freeze_under_callers_that_retry() {
     let server = RedisServer::start();
-    let traffic = Service::connect(&server.url()).await.traffic(Kind::Plain, RETRYING);
+    let traffic = Service::connect(&server.remote_url()).await.traffic(Kind::Plain, RETRYING);
     sleep(2 * SECOND).await;
     freeze(&server).await;
     let recovery = traffic.recovery(STEADY).await;
@@ -210,7 +210,8 @@ async fn long_freeze_under_callers_that_retry() {
 async fn long_freeze_under_callers_that_retry_with_a_limit_on_calls_in_progress() {
     for kind in [Kind::Plain, Kind::DetachedOnce] {
         let server = RedisServer::start();
-        let (service, in_progress) = (Service::connect(&server.url()).await, Arc::new(Semaphore::new(5000)));
+        let (service, in_progress) =
+            (Service::connect(&server.remote_url()).await, Arc::new(Semaphore::new(5000)));
         let called = service.clone();
         let traffic = Traffic::start(Callers { per_second: 5000, ..RETRYING }, move |caller| {
             let (service, in_progress) = (called.clone(), Arc::clone(&in_progress));

@@ -69,7 +69,8 @@ impl Crash {
                     RedisServer::start_with(&[AOF, ["--dir", directory.path().to_str().unwrap()]].concat());
                 let proxy = distant(server.port(), 70).await;
                 let is_distant = matches!(self.topology, Topology::DistantServer);
-                let instances = self.start(&if is_distant { proxy.url() } else { server.url() }).await;
+                let instances =
+                    self.start(&if is_distant { proxy.remote_url() } else { server.remote_url() }).await;
                 server.stop();
                 let restart = async {
                     sleep(6 * SECOND).await;
@@ -98,7 +99,7 @@ impl Crash {
                 let settings = [AOF, timeout, ["--repl-diskless-sync-delay", "0"]].concat();
                 let mut cluster = RedisCluster::start_with(&settings, true);
                 join_all(cluster.primaries().map(|primary| primary.wait_for_replicas(1))).await;
-                let instances = self.start(&cluster.url()).await;
+                let instances = self.start(&cluster.remote_url().await).await;
                 cluster.servers_mut()[2].stop();
                 self.finish(instances).await
             }
