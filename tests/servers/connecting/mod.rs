@@ -29,6 +29,7 @@ mod custom_stores;
 mod demotion;
 mod diagnosis;
 mod error_replies;
+mod first_poll;
 mod forms;
 mod idle_connections;
 mod inspection;
