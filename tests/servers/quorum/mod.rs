@@ -17,6 +17,7 @@ mod kinds;
 mod late_node;
 mod late_nodes;
 mod leases;
+mod reconnects;
 mod restarts;
 mod servers;
 mod standing_runtimes;

@@ -61,7 +61,7 @@ impl Quorum {
             // The slower nodes may determine whether a single holder has a majority.
             let _ = timeout(RELEASE_TIMEOUT, round.collect_until(is_enough)).await;
         }
-        let seen = round.finish(|_, _| {});
+        let seen = round.finish(|_, _, _| {});
         match seen.verdict() {
             Verdict::Accepted => return Ok((None, seen)),
             Verdict::Failed => return Err(seen.error(&self.nodes)),
@@ -80,7 +80,7 @@ impl Quorum {
     pub(super) async fn break_lock(self: Arc<Self>, key: Key, holder: HolderId) -> Result<bool, StoreError> {
         let mut round = Round::start(&self.nodes, &key, move |store, key| store.break_lock(key, holder));
         round.decide(RELEASE_TIMEOUT).await;
-        let tally = round.finish(|_, _| {});
+        let tally = round.finish(|_, _, _| {});
         match tally.verdict() {
             Verdict::Failed => Err(tally.error(&self.nodes)),
             // One node is enough to report success, because the others may have lost the lease earlier.

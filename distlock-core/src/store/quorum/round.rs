@@ -32,6 +32,8 @@ pub(super) struct Round<T, C> {
     /// The replies received so far.
     pub(super) tally: Tally<T>,
     pending: Vec<Pending<T>>,
+    /// The nodes that have replied, and may have run the command more than once.
+    resent: Vec<usize>,
 }
 
 /// An outstanding reply from one node.
@@ -79,7 +81,8 @@ where
                 Err(error) => tally.replies[index] = Some(Err(error)),
             }
         }
-        Self { nodes: nodes.clone(), key: key.clone(), command, sent: Instant::now(), tally, pending }
+        let (nodes, key) = (nodes.clone(), key.clone());
+        Self { nodes, key, command, sent: Instant::now(), tally, pending, resent: Vec::new() }
     }
 
     /// Waits until the replies decide the command.
@@ -105,15 +108,15 @@ where
     }
 
     /// Returns the replies so far, and spawns a task to wait for the rest. `on_reply` is called for every
-    /// reply, whether it arrives before or after this call.
+    /// reply, whether it arrives before or after this call. Its last argument is whether the command was resent.
     pub(super) fn finish(
         mut self,
-        mut on_reply: impl FnMut(usize, &Result<T, StoreError>) + Send + 'static,
+        mut on_reply: impl FnMut(usize, &Result<T, StoreError>, bool) + Send + 'static,
     ) -> Tally<T> {
         let tally = mem::replace(&mut self.tally, Tally::new(0));
         for (node, reply) in tally.replies.iter().enumerate() {
             if let Some(reply) = reply {
-                on_reply(node, reply);
+                on_reply(node, reply, self.resent.contains(&node));
             }
         }
         // Poll once to send any commands that were not needed for the decision. They must go out before this
@@ -129,7 +132,7 @@ where
     }
 
     /// Waits for the late replies, and marks nodes as down if they are much slower than the majority.
-    async fn finish_late(mut self, mut on_reply: impl FnMut(usize, &Result<T, StoreError>)) {
+    async fn finish_late(mut self, mut on_reply: impl FnMut(usize, &Result<T, StoreError>, bool)) {
         let silence = (self.sent.elapsed() * SLOW_FACTOR).max(MIN_SLOW_THRESHOLD);
         let slow_at = self.sent + silence;
         if timeout_at(slow_at, self.record_late(&mut on_reply)).await.is_err() {
@@ -144,9 +147,9 @@ where
         }
     }
 
-    async fn record_late(&mut self, on_reply: &mut impl FnMut(usize, &Result<T, StoreError>)) {
+    async fn record_late(&mut self, on_reply: &mut impl FnMut(usize, &Result<T, StoreError>, bool)) {
         while let Some((node, reply)) = self.next_reply().await {
-            on_reply(node, &reply);
+            on_reply(node, &reply, self.resent.contains(&node));
         }
     }
 
@@ -162,6 +165,9 @@ where
                 if let Poll::Ready(reply) = pending.reply.poll(cx, send) {
                     if let Err(error) = &reply {
                         node.on_error(error);
+                    }
+                    if pending.reply.was_resent() {
+                        self.resent.push(pending.node);
                     }
                     return Poll::Ready(Some((self.pending.swap_remove(index).node, reply)));
                 }
