@@ -17,6 +17,7 @@ use crate::long_timeouts;
 
 mod acl;
 mod acl_without_scripts;
+mod backlog;
 mod bad_input;
 mod batching;
 mod busy_script;
