@@ -216,7 +216,7 @@ async fn slots(server: &RedisServer) -> Option<Vec<(u16, u16, u16)>> {
     let ranges: Vec<Vec<redis::Value>> = server.try_command(&["CLUSTER", "SLOTS"]).await?;
     let read = |range: Vec<redis::Value>| {
         let [first, last, primary, ..] = &range[..] else { return None };
-        let (_, port): (String, u16) = match primary {
+        let (_, port): (Option<String>, u16) = match primary {
             redis::Value::Array(words) => {
                 let two = words.get(..2)?.to_vec();
                 redis::from_redis_value(redis::Value::Array(two)).ok()?
