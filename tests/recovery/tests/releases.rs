@@ -24,7 +24,8 @@ async fn drain_after(
     let _leases = hold(locks, "plain", leases, ttl).await;
     let traffic = plain_locks(locks, "order", Callers::patient(per_second));
     stall.await;
-    assert!(traffic.calls().failed > 0, "the stall had no effect");
+    // The stall must have an effect. A saturated runtime takes longer than the response timeout to notice it.
+    eventually(SOON, async || traffic.calls().failed > 0).await;
     let began = Instant::now();
     in_time(ttl + SOON, locks.drain(SECOND)).await;
     began.elapsed()
