@@ -21,6 +21,13 @@ async fn connect(server: &RedisServer) -> LockManager {
     locks
 }
 
+fn error_kind<T>(result: &Result<T, LockError>) -> Option<StoreErrorKind> {
+    match result {
+        Err(LockError::Store { source, .. }) => Some(source.kind()),
+        _ => None,
+    }
+}
+
 /// Starts tasks that each block their thread, and then call `lock` with a separate key. Returns their results.
 async fn after_work<F>(lock: impl Fn(String) -> F + Send + 'static) -> Vec<F::Output>
 where
@@ -56,8 +63,8 @@ async fn a_backlog_of_tasks_counts_against_the_ttl() {
     let locks = connect(&server).await;
     let ttl = WORK * TASKS / 2;
     let results = after_work(move |key| locks.lock(key).ttl(ttl).acquire()).await;
-    let is_too_late = |error: &&LockError| matches!(error, LockError::Store { source, .. } if source.kind() == StoreErrorKind::TooLate);
-    let too_late = results.iter().filter_map(|result| result.as_ref().err()).filter(is_too_late).count();
+    let too_late =
+        results.iter().filter(|result| error_kind(result) == Some(StoreErrorKind::TooLate)).count();
     assert!(too_late >= TASKS as usize / 2, "{too_late} grants were too late: {results:?}");
 }
 
@@ -69,10 +76,7 @@ async fn an_idle_runtime_notices_a_frozen_server_after_one_timeout() {
     pause();
     let began = Instant::now();
     let result = locks.inspect("order").await;
-    assert!(
-        matches!(&result, Err(LockError::Store { source, .. }) if source.kind() == StoreErrorKind::TimedOut),
-        "{result:?}"
-    );
+    assert_eq!(error_kind(&result), Some(StoreErrorKind::TimedOut), "{result:?}");
     let timeouts = began.elapsed().div_duration_f64(DEFAULT_RESPONSE_TIMEOUT);
     assert!((1.0..1.05).contains(&timeouts), "{timeouts} timeouts on the paused clock");
 }
