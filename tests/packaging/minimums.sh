@@ -28,8 +28,9 @@ for crate in . distlock-core distlock-macros distlock-store-tests; do
     done
 done
 
-# sqlx needs newer versions of serde, thiserror and others than distlock does, so it would hide their minimums.
-features=$(sed -nE '/^\[features\]$/,/^\[/ s/^([a-z-]+) = .*/"\1",/p' Cargo.toml | grep -v '"sqlx"')
+# sqlx needs newer versions of serde, thiserror and others than distlock does, so it would hide their minimums. jiff
+# needs a newer serde and quote, so `cron` is built separately, and without the macro crate.
+features=$(sed -nE '/^\[features\]$/,/^\[/ s/^([a-z-]+) = .*/"\1",/p' Cargo.toml | grep -vE '"(sqlx|cron)"')
 mkdir "$scratch/program"
 cat >"$scratch/program/Cargo.toml" <<MANIFEST
 [workspace]
@@ -65,3 +66,29 @@ cargo tree --package distlock-core --package distlock-macros --depth 1
 for program in quickstart nested_json; do
     cargo run --target-dir "$scratch/build" --bin $program
 done
+
+mkdir "$scratch/program/cron"
+cd "$scratch/program/cron"
+cat >Cargo.toml <<MANIFEST
+[workspace]
+
+[package]
+name = "cron-minimums"
+edition = "2024"
+
+[[bin]]
+name = "nightly_job"
+path = "../../distlock/examples/nightly_job.rs"
+
+[dependencies]
+distlock = { package = "distlock-core", path = "../../distlock/distlock-core", features = ["cron"] }
+jiff = { version = "1", default-features = false }
+tokio = { version = "1", features = ["rt-multi-thread", "signal"] }
+tracing-subscriber = { version = "0.3", default-features = false, features = ["fmt"] }
+
+[profile.dev]
+debug = false
+MANIFEST
+cp "$repository/Cargo.lock" .
+cargo tree --package distlock-core --depth 1
+cargo build --target-dir "$scratch/build"
