@@ -51,7 +51,7 @@ fn definition(line: &str) -> Option<(&str, &str)> {
     line.strip_prefix('[')?.split_once("]: ")
 }
 
-/// Returns the target on GitHub of a label such as `jobs.md` or `jobs#leader-election`.
+/// Returns the target on GitHub of a label such as `jobs.md` or `jobs#at-an-interval`.
 fn target_on_github(label: &str) -> String {
     let (page, anchor) = split_label(label);
     match page {
