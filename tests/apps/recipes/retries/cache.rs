@@ -1,4 +1,4 @@
-//! The single-flight cache of `docs/idempotency.md`, whose first computation stalls under steady traffic.
+//! The single-flight cache of `docs/deduplication.md`, whose first computation stalls under steady traffic.
 
 use std::{cell::Cell, future::pending};
 

@@ -1,4 +1,4 @@
-//! The webhook receiver of `docs/idempotency.md`, with a sender that only retries after a 5xx, as Amazon SNS does.
+//! The webhook receiver of `docs/deduplication.md`, with a sender that only retries after a 5xx, as Amazon SNS does.
 //! `web::webhooks` tests the example.
 
 use std::{env, future::pending, net::SocketAddr};

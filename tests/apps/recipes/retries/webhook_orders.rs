@@ -1,4 +1,4 @@
-//! The webhook receiver of `docs/idempotency.md` gets several events for one order, or an event before its order, with or
+//! The webhook receiver of `docs/deduplication.md` gets several events for one order, or an event before its order, with or
 //! without event IDs.
 //!
 //! The tests share one warehouse, so each has separate orders.
