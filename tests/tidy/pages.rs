@@ -57,7 +57,7 @@ fn every_foreign_type_in_the_public_interface_is_justified() {
     );
 }
 
-/// The README and the index promise that these files are enough to write a complete service.
+/// The README and the index promise that these files are enough to write a service whose handlers take locks.
 #[test]
 fn the_short_path_has_at_most_80_kb_for_each_store() {
     let common = [
