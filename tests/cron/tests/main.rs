@@ -16,3 +16,4 @@ mod service;
 mod simulation;
 mod startup;
 mod stores;
+mod tzdata;
