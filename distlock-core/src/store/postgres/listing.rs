@@ -13,11 +13,17 @@ use crate::{
 };
 
 impl Inner {
-    /// Lists the leases with the prefix, and then the completion records if `has_records` is set.
-    pub(super) fn pages(self: &Arc<Self>, namespace: &str, prefix: &str, has_records: bool) -> HolderPages {
+    /// Lists the keys with the prefix in the `first` table, and then in the `second`.
+    pub(super) fn pages(
+        self: &Arc<Self>,
+        namespace: &str,
+        prefix: &str,
+        first: Table,
+        second: Option<Table>,
+    ) -> HolderPages {
         let (inner, prefix) = (Arc::clone(self), Key::stored(namespace, prefix));
         let namespace = namespace.to_owned();
-        HolderPages::new(Some((Table::Leases, Cursor::default())), move |position| {
+        HolderPages::new(Some((first, Cursor::default())), move |position| {
             let (inner, namespace, prefix) = (Arc::clone(&inner), namespace.clone(), prefix.clone());
             Box::pin(async move {
                 let Some((table, after)) = position else { return Ok(None) };
@@ -25,9 +31,7 @@ impl Inner {
                 let Page { holders, next } = reply.page(|key| Key::from_store_key(&namespace, key))?;
                 let next = match next {
                     Some(next) => Some((table, next)),
-                    None if has_records && table == Table::Leases => {
-                        Some((Table::Records, Cursor::default()))
-                    }
+                    None if table == first => second.map(|second| (second, Cursor::default())),
                     None => None,
                 };
                 Ok(Some((holders, next)))
