@@ -15,5 +15,6 @@ mod schedules;
 mod service;
 mod simulation;
 mod startup;
+mod status;
 mod stores;
 mod tzdata;
