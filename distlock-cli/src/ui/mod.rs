@@ -16,6 +16,7 @@ use crate::{
     watch::Subject,
 };
 
+mod holders;
 mod routes;
 mod views;
 
