@@ -1,8 +1,16 @@
 //! `distlock forget`: deletes a completion record.
 
+use distlock_core::{LockError, LockManager};
 use serde_json::json;
 
-use crate::{args::ForgetOptions, failure::Failure, key_text::shown_key, output, server::Servers};
+use crate::{
+    args::ForgetOptions,
+    failure::Failure,
+    jobs::records::{FinishedRuns, job_with_progress_at},
+    key_text::shown_key,
+    output,
+    server::Servers,
+};
 
 /// The exit status if the key has no completion record.
 const NO_RECORD: u8 = 1;
@@ -10,10 +18,12 @@ const NO_RECORD: u8 = 1;
 /// Deletes the key's completion record, and leaves its holder alone.
 pub(crate) async fn run(servers: &Servers, options: &ForgetOptions) -> Result<u8, Failure> {
     let manager = servers.connect().await?;
+    let removal = describe_removal(&manager, &options.key).await;
     let is_removed = manager.forget(&options.key).await?;
     let key = shown_key(&options.key);
     let outcome = if is_removed {
-        format!("removed the completion record of `{key}`; it can run again")
+        // A damaged record cannot be described, but must still be removed.
+        removal.unwrap_or_else(|_| format!("removed the completion record of `{key}`"))
     } else {
         format!("`{key}` has no completion record")
     };
@@ -25,4 +35,21 @@ pub(crate) async fn run(servers: &Servers, options: &ForgetOptions) -> Result<u8
         servers.explain_not_found(&manager.key(&options.key)?);
     }
     Ok(if is_removed { 0 } else { NO_RECORD })
+}
+
+/// Returns the message for after the removal of the key's record, which must still exist.
+async fn describe_removal(manager: &LockManager, key: &str) -> Result<String, LockError> {
+    if let Some(job) = job_with_progress_at(manager, key).await? {
+        return Ok(format!(
+            "erased the progress of the scheduled job `{}`; unless a running instance stores it again, no missed or failed \
+             run is made up",
+            shown_key(job)
+        ));
+    }
+    let effect = if FinishedRuns::read(manager, [key]).await?.contains(key) {
+        "this repeats nothing, because its scheduled job has moved past that run"
+    } else {
+        "it can run again"
+    };
+    Ok(format!("removed the completion record of `{}`; {effect}", shown_key(key)))
 }

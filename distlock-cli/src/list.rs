@@ -1,11 +1,15 @@
 //! `distlock ls`: lists the held locks, the completion records, or both.
 
+use std::pin::pin;
+
 use distlock_core::{Holder, LockManager};
+use futures_util::StreamExt;
 
 use crate::{
     args::ListOptions,
     failure::Failure,
     holder_text::{format_age, format_label, format_lease, format_started, format_waiters, is_done},
+    jobs::records::completed_work,
     json,
     key_text::shown_key,
     locks::{Lock, Scanner},
@@ -42,9 +46,7 @@ pub(crate) async fn run(servers: &Servers, options: &ListOptions) -> Result<u8, 
 }
 
 fn no_locks_message(prefix: &str) -> String {
-    let scope =
-        if prefix.is_empty() { String::new() } else { format!(" with the prefix `{}`", shown_key(prefix)) };
-    format!("no locks are held{scope}; add `--done` to list the completion records")
+    format!("no locks are held{}; add `--done` to list the completion records", output::with_prefix(prefix))
 }
 
 /// Prints one object per holder or record, without buffering, and returns their number.
@@ -87,10 +89,10 @@ async fn print_records(manager: &LockManager, prefix: &str) -> Result<usize, Fai
     let mut print = |records: Vec<Holder>| {
         table.print(Lock::group(records).iter().map(|record| row(record.first())).collect())
     };
-    let (mut records, mut holders) = (Vec::new(), manager.list(prefix));
-    while let Some(holder) = holders.next().await {
-        match holder {
-            Ok(holder) => records.extend(Some(holder).filter(is_done)),
+    let (mut records, mut listed) = (Vec::new(), pin!(completed_work(manager, prefix)));
+    while let Some(record) = listed.next().await {
+        match record {
+            Ok(record) => records.push(record),
             // A damaged record fails the list at its end, and must not hide the others.
             Err(error) if !records.is_empty() => return print(records).and(Err(error.into())),
             Err(error) => return Err(error.into()),

@@ -24,6 +24,11 @@ pub(crate) fn hint(text: &str) {
     }
 }
 
+/// Returns the end of a message that nothing was found, such as `` with the prefix `order:` ``.
+pub(crate) fn with_prefix(prefix: &str) -> String {
+    if prefix.is_empty() { String::new() } else { format!(" with the prefix `{}`", shown_key(prefix)) }
+}
+
 /// Explains why nothing was found for a key or a prefix, if it looks like a pattern.
 pub(crate) fn hint_if_pattern(argument: &str) {
     if argument.contains('*') {

@@ -4,15 +4,18 @@ use std::{
     collections::{HashMap, VecDeque},
     hash::{BuildHasher, RandomState},
     mem,
+    pin::pin,
     time::Duration,
 };
 
 use distlock_core::{Holder, LockManager};
+use futures_util::TryStreamExt;
 use tokio::time::Instant;
 
 use crate::{
     failure::Failure,
-    holder_text::{format_name, is_done},
+    holder_text::format_name,
+    jobs::records::completed_work,
     key_text::shown_key,
     locks::{Lock, Scanner, pause_after_reading},
 };
@@ -26,8 +29,8 @@ const MAX_TRACKED_KEYS: usize = 50_000;
 const RATE_WINDOW: Duration = Duration::from_secs(5);
 /// How many locks a scan buffers at a time.
 const BATCH_SIZE: usize = 2 * MAX_ROWS;
-/// After reading the completion records, a watcher pauses for this many times as long as that took.
-const PAUSE_FACTOR: u32 = 4;
+/// After reading the completion records or the jobs, a watcher pauses for this many times as long as that took.
+pub(crate) const PAUSE_FACTOR: u32 = 4;
 
 /// What a view shows. Completion records have their own view, because there may be so many that reading them
 /// would delay the locks.
@@ -267,13 +270,10 @@ impl Watcher {
 
 impl Scan<'_> {
     async fn add_records(&mut self, manager: &LockManager, prefix: &str) -> Result<(), Failure> {
-        let mut holders = manager.list(prefix);
-        while let Some(holder) = holders.next().await {
-            let holder = holder?;
-            if is_done(&holder) {
-                self.counts.records += 1;
-                self.add_row(&Row { lock: Lock::new(holder), ttl: None });
-            }
+        let mut records = pin!(completed_work(manager, prefix));
+        while let Some(record) = records.try_next().await? {
+            self.counts.records += 1;
+            self.add_row(&Row { lock: Lock::new(record), ttl: None });
         }
         Ok(())
     }
@@ -285,16 +285,17 @@ impl Scan<'_> {
     }
 }
 
-/// Returns `true` if the holder's key or label contains `filter`, which must be lowercase. The key matches both
+/// Returns `true` if the key or its holder's label contains `filter`, which must be lowercase. The key matches both
 /// as it is and with its escapes.
-pub(crate) fn is_match(holder: &Holder, filter: &str) -> bool {
-    let contains = |key: &str| format!("{key} {}", format_name(holder)).to_lowercase().contains(filter);
-    filter.is_empty() || contains(&holder.key) || contains(&shown_key(&holder.key))
+pub(crate) fn is_match(key: &str, holder: Option<&Holder>, filter: &str) -> bool {
+    let name = || holder.map(format_name).unwrap_or_default();
+    let contains = |key: &str| format!("{key} {}", name()).to_lowercase().contains(filter);
+    filter.is_empty() || contains(key) || contains(&shown_key(key))
 }
 
 impl Filtered<'_> {
     fn add(&mut self, row: &Row) {
-        if !row.lock.holders().iter().any(|holder| is_match(holder, self.filter)) {
+        if !row.lock.holders().iter().any(|holder| is_match(&holder.key, Some(holder), self.filter)) {
             return;
         }
         self.matches += 1;

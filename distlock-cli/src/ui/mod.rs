@@ -1,6 +1,6 @@
-//! `distlock ui`: a live view of the locks as a web page.
+//! `distlock ui`: a live view of the locks and the scheduled jobs as a web page.
 //!
-//! [`routes`] handles requests, and [`views`] keeps the views that the page polls.
+//! [`routes`] handles requests, and [`views`] keeps the views that the page polls. [`holders`] and [`jobs`] build those views.
 
 use std::sync::Arc;
 
@@ -13,13 +13,15 @@ use crate::{
     output,
     server::Servers,
     shutdown_signal,
-    watch::Subject,
+    watch::{Subject, Watcher},
 };
 
 mod holders;
+mod jobs;
 mod routes;
 mod views;
 
+use jobs::JobWatcher;
 use views::Views;
 
 /// The state that the request handlers share.
@@ -33,6 +35,7 @@ pub(super) struct Page {
     is_local: bool,
     locks: Views,
     records: Views,
+    jobs: Views,
 }
 
 /// Serves the page until a shutdown signal arrives.
@@ -56,16 +59,18 @@ pub(crate) async fn run(servers: &Servers, options: &UiOptions) -> Result<u8, Fa
         read_without_token: options.read_without_token,
         allow_break: options.allow_break,
         is_local,
-        locks: Views::new(Subject::Locks),
-        records: Views::new(Subject::Records),
+        locks: Views::default(),
+        records: Views::default(),
+        jobs: Views::default(),
     });
     let servers = servers.name();
     tokio::select! {
         served = axum::serve(listener, routes::routes(Arc::clone(&page))) => {
             served.map_err(|error| Failure::io(format!("failed to serve the page: {error}")))?;
         }
-        () = page.locks.watch(&page.manager, &servers, options) => {}
-        () = page.records.watch(&page.manager, &servers, options) => {}
+        () = page.locks.watch(Watcher::new(Subject::Locks), &page.manager, &servers, options) => {}
+        () = page.records.watch(Watcher::new(Subject::Records), &page.manager, &servers, options) => {}
+        () = page.jobs.watch(JobWatcher::default(), &page.manager, &servers, options) => {}
         () = shutdown_signal => {}
     }
     Ok(0)

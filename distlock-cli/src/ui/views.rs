@@ -6,20 +6,22 @@
 use std::{
     collections::HashMap,
     sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use axum::body::Bytes;
 use distlock_core::LockManager;
+use serde_json::{Value, json};
 use tokio::{
     sync::Notify,
     time::{Instant, timeout},
 };
 
-use super::holders::to_json;
 use crate::{
     args::UiOptions,
-    watch::{Subject, Watcher},
+    json::{millis, unix_millis},
+    key_text::shown_key,
+    text::printable,
 };
 
 /// How long a filter is scanned for after its last request. This exceeds the request timeout in `page.js`, so that a
@@ -29,9 +31,23 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest pause after a failed scan. With a long `--every`, the error would otherwise outlast the outage.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// Reads one subject from the store: the locks, the completion records or the scheduled jobs.
+pub(super) trait Source {
+    /// Returns one view for each filter, or the message of an error. The filters must be lowercase.
+    async fn views(
+        &mut self,
+        manager: &LockManager,
+        prefix: &str,
+        filters: &[String],
+    ) -> Result<Vec<Value>, String>;
+
+    /// Returns how long to pause before the next call of `views`, in addition to the polling interval.
+    fn pause(&self) -> Duration;
+}
+
 /// The views of one subject.
+#[derive(Default)]
 pub(super) struct Views {
-    subject: Subject,
     by_filter: Mutex<HashMap<String, Entry>>,
     /// Ends the pause between two scans.
     scan_requested: Notify,
@@ -50,10 +66,6 @@ pub(super) struct Snapshot {
 }
 
 impl Views {
-    pub(super) fn new(subject: Subject) -> Self {
-        Self { subject, by_filter: Mutex::default(), scan_requested: Notify::new() }
-    }
-
     /// Returns the latest view for `filter`, or `None` until the first scan for that filter has finished.
     pub(super) fn latest(&self, filter: &str) -> Option<Snapshot> {
         let mut entries = self.entries();
@@ -71,24 +83,31 @@ impl Views {
         self.scan_requested.notify_one();
     }
 
-    /// Polls the locks or records forever, skipping the scan while no page is open.
-    pub(super) async fn watch(&self, manager: &LockManager, servers: &str, options: &UiOptions) {
-        let mut watcher = Watcher::new(self.subject);
+    /// Polls the source forever, skipping the scan while no page is open.
+    pub(super) async fn watch(
+        &self,
+        mut source: impl Source,
+        manager: &LockManager,
+        servers: &str,
+        options: &UiOptions,
+    ) {
         loop {
             let filters: Vec<_> = self.entries().keys().cloned().collect();
             let mut has_failed = false;
             if !filters.is_empty() {
-                let seen = watcher.scan(manager, &options.prefix, &filters).await;
-                has_failed = seen.iter().any(|view| view.error.is_some());
-                for (filter, view) in filters.iter().zip(&seen) {
-                    let json = to_json(servers, options, filter, view).into();
+                let seen = source.views(manager, &options.prefix, &filters).await;
+                has_failed = seen.is_err();
+                let seen =
+                    seen.unwrap_or_else(|error| vec![json!({ "error": printable(&error) }); filters.len()]);
+                for (filter, view) in filters.iter().zip(seen) {
+                    let json = complete(view, servers, options, filter).into();
                     if let Some(entry) = self.entries().get_mut(filter) {
                         entry.latest = Some(Snapshot { json, scanned: Instant::now() });
                     }
                 }
             }
             let pause = if has_failed { options.every.min(RETRY_DELAY) } else { options.every };
-            let _ = timeout(pause + watcher.extra_pause(), self.scan_requested.notified()).await;
+            let _ = timeout(pause + source.pause(), self.scan_requested.notified()).await;
         }
     }
 
@@ -98,4 +117,15 @@ impl Views {
         entries.retain(|_, entry| entry.requested.elapsed() < IDLE_TIMEOUT);
         entries
     }
+}
+
+/// Adds the fields that the views of all subjects have.
+fn complete(mut view: Value, servers: &str, options: &UiOptions, filter: &str) -> String {
+    view["servers"] = printable(servers).into();
+    view["prefix"] = shown_key(&options.prefix).into();
+    view["allow_break"] = options.allow_break.into();
+    view["every_ms"] = millis(options.every).into();
+    view["now_unix_ms"] = unix_millis(SystemTime::now()).into();
+    view["filter"] = filter.into();
+    view.to_string()
 }

@@ -6,6 +6,7 @@ mod connecting;
 mod doctor;
 mod file;
 mod holders;
+mod jobs;
 mod keys;
 #[cfg(target_os = "linux")]
 mod many_keys;

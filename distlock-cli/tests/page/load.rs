@@ -1,10 +1,11 @@
 //! A test fixture: a server with held and contended locks, and a `distlock ui` that shows them.
 
-use std::{process::Stdio, time::Duration};
+use std::{io, process::Stdio, time::Duration};
 
 use distlock_core::LockManager;
+use jiff::{SignedDuration, Timestamp, ZonedDateTime, tz::TimeZone};
 use rustix::process::{Pid, Signal, kill_process};
-use test_support::{RedisServer, in_time};
+use test_support::{RedisServer, eventually, in_time};
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
     process::{Child, Command},
@@ -20,7 +21,19 @@ pub(crate) struct Load {
     pub(crate) address: String,
     page: Child,
     users: JoinSet<()>,
+    started: Timestamp,
 }
+
+/// What each run of a scheduled job does.
+#[derive(Clone, Copy)]
+pub(crate) enum Run {
+    Succeeds,
+    Fails,
+    Hangs,
+}
+
+/// The zone of the scheduled jobs, which has no daylight saving time.
+const ZONE: &str = "Asia/Tokyo";
 
 impl Load {
     /// Starts a server and the page.
@@ -46,7 +59,7 @@ impl Load {
             .expect("distlock starts");
         let mut lines = BufReader::new(page.stdout.take().expect("its output")).lines();
         let address = in_time(SOON, lines.next_line()).await.expect("its output").expect("its address");
-        Self { server, address, page, users: JoinSet::new() }
+        Self { server, address, page, users: JoinSet::new(), started: Timestamp::now() }
     }
 
     /// Returns the page's address without the token.
@@ -126,6 +139,54 @@ impl Load {
                 }
             });
         }
+    }
+
+    /// Returns the latest time of the daily jobs, which was three hours ago.
+    pub(crate) fn latest_time(&self) -> ZonedDateTime {
+        let time = Timestamp::from_second((self.started.as_second() / 60 - 180) * 60).expect("a time");
+        time.to_zoned_datetime(TimeZone::get(ZONE).expect("a zone"))
+    }
+
+    /// Starts an instance with a daily job, and waits until its run for the latest time has started or succeeded.
+    pub(crate) async fn schedule(&self, key: &str, run: Run) -> LockManager {
+        let (manager, latest) = (self.manager("web-1:311").await, self.latest_time());
+        let set_lag = |lag: SignedDuration| {
+            manager.set_cron_clock(move || (Timestamp::now() - lag).as_microsecond().unsigned_abs());
+        };
+        let (started, mut starts) = tokio::sync::mpsc::unbounded_channel();
+        let job = move |_| {
+            let _ = started.send(());
+            async move {
+                match run {
+                    Run::Succeeds => Ok(()),
+                    Run::Fails => Err(io::Error::other("the job has failed")),
+                    Run::Hangs => std::future::pending().await,
+                }
+            }
+        };
+        // The job is deployed before the latest time, and takes its first turn after it.
+        set_lag(SignedDuration::from_hours(4));
+        let schedule = format!("{} {} * * *", latest.minute(), latest.hour());
+        let request = manager.lock(key).max_hold(Duration::from_secs(3_600));
+        request.spawn_cron(&schedule, ZONE, job).expect("a valid job");
+        set_lag(SignedDuration::ZERO);
+        in_time(SOON, starts.recv()).await;
+        if let Run::Succeeds = run {
+            let status = async || manager.job_status(key).await.expect("the server responds");
+            eventually(SOON, async || status().await.is_some_and(|status| status.finished.is_some())).await;
+        }
+        manager
+    }
+
+    /// Schedules one job in each state.
+    pub(crate) async fn schedule_one_of_each(&self) {
+        self.schedule("cleanup", Run::Succeeds).await;
+        self.schedule("invoices", Run::Hangs).await;
+        self.schedule("exports", Run::Fails).await;
+        self.schedule("reminders", Run::Succeeds).await.drain(SOON).await;
+        // This progress was last stored two hours ago.
+        let age = "redis.call('EXPIRE', redis.call('KEYS', 'lock:reminders:schedule\\31d*')[1], (366 * 24 - 2) * 3600)";
+        self.server.command::<()>(&["EVAL", age, "0"]).await;
     }
 
     /// Starts the fixture with the locks of a small shop.

@@ -1,6 +1,9 @@
 //! The page's layout and contrast on phones and desktops, in light and dark mode.
 
-use crate::{browser::Browser, load::Load};
+use crate::{
+    browser::Browser,
+    load::{Load, Run},
+};
 
 /// True if the page fits the window, and every control is on screen and large enough.
 const FITS: &str = "document.documentElement.scrollWidth <= innerWidth \
@@ -52,6 +55,31 @@ async fn the_page_fits_phones_and_desks_and_can_be_read_in_light_and_dark() {
             let contrast = browser.eval(CONTRAST).await.as_f64().expect("a number");
             assert!(contrast >= 4.5, "records, {case}: {contrast}");
             browser.click("#subject option[value=locks]").await;
+        }
+    }
+    browser.close().await;
+}
+
+#[tokio::test]
+async fn the_jobs_fit_phones_and_desks_and_can_be_read_in_light_and_dark() {
+    // A row clips its content, so a cell can be cut off inside the window.
+    const IS_WHOLE: &str = "[...document.querySelectorAll('.job div')].every((part) => \
+        part.getBoundingClientRect().right <= part.closest('.job').getBoundingClientRect().right + 0.5)";
+    let load = Load::start().await;
+    load.schedule_one_of_each().await;
+    load.schedule(&"a_key_without_a_place_to_break_".repeat(4), Run::Hangs).await;
+    let browser = Browser::start().await;
+    browser.open(&load.address).await;
+    browser.click("#subject option[value=jobs]").await;
+    browser.wait_for("document.querySelectorAll('.job').length === 5").await;
+    for (width, is_phone) in [(320, true), (390, true), (740, false), (900, false), (1440, false)] {
+        for is_dark in [false, true] {
+            browser.emulate(width, 1400, is_phone, is_dark).await;
+            browser.wait_for(&format!("innerWidth === {width}")).await;
+            let case = format!("{width} px, dark: {is_dark}");
+            assert_eq!(browser.eval(&format!("{FITS} && {IS_WHOLE}")).await, true, "{case}");
+            let contrast = browser.eval(CONTRAST).await.as_f64().expect("a number");
+            assert!(contrast >= 4.5, "{case}: {contrast}");
         }
     }
     browser.close().await;

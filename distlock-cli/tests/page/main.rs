@@ -8,6 +8,7 @@ mod connection;
 mod double_tap;
 mod focus;
 mod gateway;
+mod jobs;
 mod keys;
 mod load;
 mod looks;

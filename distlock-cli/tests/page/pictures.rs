@@ -10,9 +10,8 @@ use tokio::{
 
 use crate::{SOON, browser::Browser, load::Load};
 
-/// Saves the screenshots in `DISTLOCK_PICTURES` if that is set, and otherwise in a temporary directory.
-#[tokio::test]
-async fn pictures_are_taken_of_the_page_and_the_terminal() {
+/// Creates the folder for the screenshots: `DISTLOCK_PICTURES` if that is set, and otherwise a temporary directory.
+fn folder() -> String {
     let folder = match env::var("DISTLOCK_PICTURES") {
         Ok(folder) => folder,
         Err(_) => {
@@ -20,6 +19,25 @@ async fn pictures_are_taken_of_the_page_and_the_terminal() {
         }
     };
     fs::create_dir_all(&folder).expect("a folder");
+    folder
+}
+
+#[tokio::test]
+async fn a_picture_is_taken_of_the_jobs() {
+    let load = Load::start().await;
+    load.schedule_one_of_each().await;
+    let browser = Browser::start().await;
+    browser.emulate(1000, 380, false, false).await;
+    browser.open(&load.address).await;
+    browser.click("#subject option[value=jobs]").await;
+    browser.wait_for("document.querySelectorAll('.job.attention').length === 2").await;
+    save(&folder(), "ui-jobs", &browser.picture().await).await;
+    browser.close().await;
+}
+
+#[tokio::test]
+async fn pictures_are_taken_of_the_page_and_the_terminal() {
+    let folder = folder();
     let mut load = Load::shop().await;
     load.share("pdf-renderer", 2, &["web-1:311", "web-2:298", "web-3:305"]).await;
     let browser = Browser::start().await;

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use crate::{SOON, browser::Browser, load::Load};
 
 /// Returns a JavaScript expression that selects the row of a key.
-fn row(key: &str) -> String {
+pub(crate) fn row(key: &str) -> String {
     format!("document.querySelector('[data-key={}]')", serde_json::to_string(key).unwrap())
 }
 

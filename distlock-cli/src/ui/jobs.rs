@@ -1,0 +1,91 @@
+//! The view of the scheduled jobs.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use distlock_core::{LockError, LockManager};
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::views::Source;
+use crate::{
+    failure::Failure,
+    holder_text::format_name,
+    jobs::job::{Job, State, find_keys},
+    key_text::shown_key,
+    watch::{MAX_ROWS, PAUSE_FACTOR, is_match},
+};
+
+/// How long the keys of a scan are used. A scan covers every key of the store, and new jobs are rare.
+const SCAN_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Reads the known jobs at each refresh, and only looks for new ones now and then.
+#[derive(Default)]
+pub(super) struct JobWatcher {
+    keys: BTreeSet<String>,
+    /// When the latest successful scan ended.
+    scanned: Option<Instant>,
+    /// How long the latest refresh took, without its scan.
+    read_time: Duration,
+}
+
+impl JobWatcher {
+    async fn read(&mut self, manager: &LockManager, prefix: &str) -> Result<Vec<Job>, LockError> {
+        self.read_time = Duration::ZERO;
+        let must_scan = self.scanned.is_none_or(|scanned| scanned.elapsed() >= SCAN_INTERVAL);
+        if must_scan {
+            find_keys(manager, prefix, &mut self.keys).await?;
+            self.scanned = Some(Instant::now());
+        }
+        let started = Instant::now();
+        let jobs = Job::read_all(manager, &self.keys).await?;
+        self.read_time = started.elapsed();
+        // Between scans, a job whose progress was lost stays known, because its instances soon store it again.
+        if must_scan {
+            self.keys = jobs.iter().map(|job| job.key.clone()).collect();
+        }
+        Ok(jobs)
+    }
+}
+
+impl Source for JobWatcher {
+    async fn views(
+        &mut self,
+        manager: &LockManager,
+        prefix: &str,
+        filters: &[String],
+    ) -> Result<Vec<Value>, String> {
+        let mut jobs = self.read(manager, prefix).await.map_err(|error| Failure::from(error).message)?;
+        jobs.sort_by_key(|job| !job.state.needs_attention());
+        Ok(filters.iter().map(|filter| to_json(&jobs, filter)).collect())
+    }
+
+    fn pause(&self) -> Duration {
+        self.read_time * PAUSE_FACTOR
+    }
+}
+
+fn to_json(jobs: &[Job], filter: &str) -> Value {
+    let matches: Vec<_> = jobs.iter().filter(|job| is_match(&job.key, job.holder.as_ref(), filter)).collect();
+    let count = |state| jobs.iter().filter(|job| job.state == state).count();
+    json!({
+        "rows": matches.iter().take(MAX_ROWS).copied().map(row_to_json).collect::<Vec<_>>(),
+        "matches": matches.len(),
+        "jobs": jobs.len(),
+        "late": count(State::Late),
+        "without_instance": count(State::NoInstance),
+    })
+}
+
+/// Converts a job to JSON, with the texts that `distlock jobs` prints.
+fn row_to_json(job: &Job) -> Value {
+    let times = job
+        .times()
+        .map(|time| time.map(|(time, text)| json!({ "text": text, "unix_ms": time.as_millisecond() })));
+    let mut object = job.to_json();
+    object["kind"] = "job".into();
+    object["shown_key"] = shown_key(&job.key).into();
+    object["name"] = job.holder.as_ref().map(format_name).unwrap_or_default().into();
+    object["needs_attention"] = job.state.needs_attention().into();
+    object["times"] = json!(times);
+    object
+}
