@@ -22,6 +22,7 @@ mod bad_input;
 mod batching;
 mod busy_script;
 mod certificates;
+mod closed_connections;
 mod clusters;
 mod connection_strings;
 mod contention;

@@ -51,10 +51,9 @@ async fn a_server_that_is_down_is_found_at_connect() {
     assert!(matches!(error, LockError::Store { .. }), "{error}");
 }
 
-/// Otherwise each call would leave a release behind, for which a shutdown waits. The call that finds the connection closed
-/// cannot tell whether its command was sent first.
+/// Otherwise each call would leave a release behind, for which a shutdown waits.
 #[tokio::test]
-async fn only_the_first_call_over_a_closed_connection_is_in_doubt() {
+async fn a_call_over_a_closed_connection_knows_that_it_has_sent_nothing() {
     // Without RESP3, no push message reports the closed connection, so the manager keeps it.
     let mut server = RedisServer::start_with(&["--rename-command", "HELLO", "\"\""]);
     let locks = builder(&server).connect().await.unwrap();
@@ -63,8 +62,7 @@ async fn only_the_first_call_over_a_closed_connection_is_in_doubt() {
     server.stop();
     // The runtime sees the end of both connections in the same turn.
     redis::cmd("PING").exec_async(&mut witness).await.unwrap_err();
-    locks.lock("first").acquire().await.unwrap_err();
-    let error = locks.lock("second").acquire().await.unwrap_err();
+    let error = locks.lock("k").acquire().await.unwrap_err();
     assert!(matches!(&error, LockError::Store { source, .. } if !source.outcome_unknown()), "{error:#?}");
 }
 

@@ -16,8 +16,12 @@ use futures_util::{
 use redis::{
     Cmd, Pipeline, RedisFuture, RedisResult, Value,
     aio::{ConnectionLike, MultiplexedConnection},
+    cmd,
 };
-use tokio::time::{Instant, sleep};
+use tokio::{
+    task::unconstrained,
+    time::{Instant, sleep},
+};
 
 /// The driver needs two turns, and may have to wait for the runtime to poll for I/O. The other steps are left for the server.
 const STEPS: u32 = 5;
@@ -38,6 +42,17 @@ impl TimedConnection {
     /// Sends a command. An error reply is returned as `Ok(Value::ServerError(..))`.
     pub(super) async fn send(&self, command: &Cmd) -> RedisResult<Value> {
         with_timeout(self.step, pin!(self.untimed.clone().send_packed_command(command))).await
+    }
+
+    /// Returns whether the connection is known to be closed, without waiting.
+    ///
+    /// redis-rs only shows that by failing a command, with the same error whether or not the command was sent. So this
+    /// queues a `PING`, and cancels it at once. The driver skips a cancelled command, so the server only gets the `PING`
+    /// if a driver on another thread takes it in between.
+    pub(super) fn is_closed(&self) -> bool {
+        let (mut connection, ping) = (self.untimed.clone(), cmd("PING"));
+        // The probe must neither depend on the task's cooperative budget nor use it up.
+        matches!(unconstrained(connection.send_packed_command(&ping)).now_or_never(), Some(Err(_)))
     }
 }
 
