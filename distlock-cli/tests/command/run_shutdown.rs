@@ -105,27 +105,50 @@ async fn no_descendant_outlives_the_release() {
     }
 }
 
-// Many programs skip their cleanup on a second SIGTERM.
-#[tokio::test]
-async fn a_descendant_that_got_sigterm_with_the_job_gets_no_second_one() {
-    let scene = Scene::new(Store::Redis);
+/// Sends SIGTERM to the job's group, and makes the command exit during its child's cleanup, which a second SIGTERM would
+/// end. The command exits on another SIGTERM, which is sent either to `distlock run` or directly.
+async fn assert_child_cleans_up(has_terminal: bool, is_through_run: bool) {
+    let (scene, case) = (Scene::new(Store::Redis), format!("terminal: {has_terminal}"));
     scene.write(
         "cleans-up",
         "trap 'trap - TERM; step cleanup; echo clean >result; exit' TERM
         echo $$ >child.pid; while :; do sleep 0.02; done",
     );
-    // The command exits once the cleanup has started.
-    scene.write("parent", "trap 'after cleanup; exit' TERM; setsid step daemon & cleans-up & wait");
-    let job = scene.start_job(true, &format!("{RUN} parent")).await;
+    scene.write(
+        "parent",
+        "trap 'trap exit TERM; echo $$ >parent.pid' TERM
+        setsid step daemon & cleans-up & while :; do sleep 0.02; done",
+    );
+    let job = scene.start_job(has_terminal, &format!("{RUN} parent")).await;
     let daemon = scene.started("daemon").await;
     scene.started("child").await;
     job.leader.signal_group(Signal::SIGTERM);
     scene.started("cleanup").await;
+    let parent = scene.started("parent").await;
+    // The next signal would be merged with the first while that is still being handled.
+    parent.asleep().await;
+    job.leader.asleep().await;
+    if is_through_run { job.leader } else { parent }.signal(Signal::SIGTERM);
     daemon.exited().await;
-    scene.assert_held("during the cleanup").await;
+    scene.assert_held(&case).await;
     scene.finish("cleanup", 0);
-    scene.assert_freed("after the cleanup").await;
-    assert_eq!(scene.read("result"), "clean\n");
+    scene.assert_freed(&case).await;
+    assert_eq!(scene.read("result"), "clean\n", "{case}");
+}
+
+#[tokio::test]
+async fn a_descendant_that_got_sigterm_with_the_job_gets_no_second_one() {
+    for has_terminal in [false, true] {
+        assert_child_cleans_up(has_terminal, false).await;
+    }
+}
+
+// The two signals of `timeout` can be reported in this order.
+#[tokio::test]
+async fn a_later_sigterm_for_run_alone_gives_that_descendant_no_second_one() {
+    for has_terminal in [false, true] {
+        assert_child_cleans_up(has_terminal, true).await;
+    }
 }
 
 #[tokio::test]
