@@ -58,6 +58,26 @@ async fn sigint_ends_a_plain_script_at_once_and_the_next_host_finishes_the_job()
     assert_eq!((second.status, &*scene.read("finished")), (0, "second\n"), "{}", second.stderr);
 }
 
+// A shell takes a normal exit to mean that the program has handled SIGINT, and continues its script.
+#[tokio::test]
+async fn sigint_just_before_the_command_exits_stops_the_calling_script() {
+    let scene = Scene::new(Store::Redis);
+    scene.write("caller", "distlock run k --ttl 10m -- step a; echo next line >continued");
+    let job = scene.start_job(false, "caller").await;
+    let step = scene.started("a").await;
+    job.leader.asleep().await;
+    // This makes the command exit before the signal is forwarded, however busy the host is.
+    let supervisor = scene.supervisor();
+    supervisor.signal(Signal::SIGSTOP);
+    supervisor.stopped().await;
+    job.leader.signal_group(Signal::SIGINT);
+    scene.finish("a", 0);
+    step.exited().await;
+    supervisor.signal(Signal::SIGCONT);
+    assert_eq!((scene.job_status().await, &*scene.read("continued")), (130, ""));
+    scene.assert_freed("after the signal").await;
+}
+
 #[tokio::test]
 async fn a_signal_at_any_moment_of_the_start_ends_the_step() {
     // The shell only ignores the signal once it has a step, so a signal for the group always ends the script.
