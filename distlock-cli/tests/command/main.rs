@@ -21,6 +21,8 @@ mod records;
 #[cfg(target_os = "linux")]
 mod run_caller;
 #[cfg(target_os = "linux")]
+mod run_comparison;
+#[cfg(target_os = "linux")]
 mod run_crontab;
 #[cfg(target_os = "linux")]
 mod run_descendants;

@@ -25,21 +25,6 @@ async fn timeout_ends_the_step_of_a_script_with_a_trap_and_prevents_a_record() {
     }
 }
 
-// With `stopasgroup`, supervisord starts its program as a group's leader, and sends SIGTERM to that group.
-#[tokio::test]
-async fn a_script_with_a_trap_cleans_up_when_its_service_manager_stops_the_group() {
-    let scene = Scene::new(Store::Redis);
-    scene.write("with-trap", "trap 'step cleanup; exit 3' TERM; step a");
-    let job = scene.start_job(false, "distlock run k --ttl 10m -- with-trap").await;
-    scene.started("a").await;
-    job.leader.signal_group(Signal::SIGTERM);
-    scene.started("cleanup").await;
-    scene.assert_held("during the cleanup").await;
-    scene.finish("cleanup", 0);
-    assert_eq!(scene.job_status().await, 3);
-    scene.assert_freed("after the cleanup").await;
-}
-
 // If only bash got SIGINT, it would finish the job, which is not recorded after a signal, and so runs twice.
 #[tokio::test]
 async fn sigint_ends_a_plain_script_at_once_and_the_next_host_finishes_the_job() {

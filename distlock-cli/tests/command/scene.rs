@@ -93,6 +93,18 @@ impl Scene {
         fs::set_permissions(path, Permissions::from_mode(0o755)).expect("its mode");
     }
 
+    /// Compiles a C program, which scripts can run by name.
+    pub(crate) async fn compile(&self, name: &str, source: &str) {
+        fs::write(self.path("source.c"), source).expect("a source file");
+        let compiled = self.call(&format!("cc -o {name} source.c")).await;
+        assert_eq!(compiled.status, 0, "{}", compiled.stderr);
+    }
+
+    /// Removes a file, if it exists.
+    pub(crate) fn remove(&self, name: &str) {
+        let _ = fs::remove_file(self.path(name));
+    }
+
     /// Returns a file's contents, or an empty string if the file does not exist yet.
     pub(crate) fn read(&self, name: &str) -> String {
         fs::read_to_string(self.path(name)).unwrap_or_default()
@@ -134,6 +146,13 @@ impl Scene {
         outcome(&mut self.script(script)).await
     }
 
+    /// Starts a program as the session leader of a new terminal.
+    pub(crate) fn start_in_terminal(&self, program: &[&str]) -> Terminal {
+        let arguments = self.in_scene(program);
+        let arguments: Vec<_> = arguments.iter().map(String::as_str).collect();
+        Terminal(Screen::start("env", &arguments, &self.url(), 60, 200))
+    }
+
     /// Types a line into a new interactive bash, which reports a stopped job immediately.
     pub(crate) async fn type_in_bash(&self, line: &str) -> Terminal {
         self.type_in(&["bash", "--norc", "-b", "-i"], line).await
@@ -141,9 +160,7 @@ impl Scene {
 
     /// Types a line into a new interactive shell.
     pub(crate) async fn type_in(&self, shell: &[&str], line: &str) -> Terminal {
-        let arguments = self.in_scene(shell);
-        let arguments: Vec<_> = arguments.iter().map(String::as_str).collect();
-        let mut terminal = Terminal(Screen::start("env", &arguments, &self.url(), 60, 200));
+        let mut terminal = self.start_in_terminal(shell);
         terminal.enter("echo be''gun", "begun").await;
         terminal.press(&format!("{line}\n")).await;
         terminal
@@ -307,6 +324,33 @@ impl Process {
     fn stat<T: std::str::FromStr>(self, field: usize) -> Option<T> {
         let stat = fs::read_to_string(self.path("stat")).ok()?;
         stat.rsplit_once(") ")?.1.split(' ').nth(field - 3)?.parse().ok()
+    }
+
+    /// Returns the directory of each thread.
+    fn threads(self) -> impl Iterator<Item = PathBuf> {
+        fs::read_dir(self.path("task")).into_iter().flatten().flatten().map(|entry| entry.path())
+    }
+
+    /// Returns this process and its descendants.
+    pub(crate) fn tree(self) -> Vec<Self> {
+        let mut tree = vec![self];
+        for thread in self.threads() {
+            let children = fs::read_to_string(thread.join("children")).unwrap_or_default();
+            tree.extend(children.split_whitespace().flat_map(|id| Self(id.parse().expect("an ID")).tree()));
+        }
+        tree
+    }
+
+    /// Returns how often the process's threads have blocked so far, or `None` unless all of them are blocked now. A process
+    /// that has been reaped has no threads.
+    pub(crate) fn sleeps(self) -> Option<u64> {
+        let of_thread = |thread: PathBuf| {
+            let status = fs::read_to_string(thread.join("status")).ok()?;
+            let field = |name| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
+            field("State:").filter(|state| state.starts_with('S'))?;
+            field("voluntary_ctxt_switches:")?.parse::<u64>().ok()
+        };
+        self.threads().map(of_thread).sum()
     }
 
     pub(crate) fn is_alive(self) -> bool {
