@@ -41,15 +41,14 @@ pub(crate) async fn run(servers: &Servers, options: &ForgetOptions) -> Result<u8
 async fn describe_removal(manager: &LockManager, key: &str) -> Result<String, LockError> {
     if let Some(job) = job_with_progress_at(manager, key).await? {
         return Ok(format!(
-            "erased the progress of the scheduled job `{}`; unless a running instance stores it again, no missed or failed \
-             run is made up",
+            "erased the progress of the scheduled job `{}`; unless a running instance stores it again, the job will \
+             not catch up on a missed or failed run",
             shown_key(job)
         ));
     }
-    let effect = if FinishedRuns::read(manager, [key]).await?.contains(key) {
-        "this repeats nothing, because its scheduled job has moved past that run"
-    } else {
-        "it can run again"
-    };
+    let runs = FinishedRuns::read(manager, [key]).await?;
+    let effect = runs
+        .describe_removal(key)
+        .map_or_else(|| "it can run again".to_owned(), |effect| format!("this {effect}"));
     Ok(format!("removed the completion record of `{}`; {effect}", shown_key(key)))
 }

@@ -201,7 +201,8 @@ impl Table<'_> {
         }
     }
 
-    fn in_blocks(&self, width: usize) -> String {
+    /// Renders each row as a block of `NAME: value` lines.
+    pub(crate) fn in_blocks(&self, width: usize) -> String {
         let mut text = String::new();
         for (at, row) in self.rows.iter().enumerate() {
             if at > 0 {

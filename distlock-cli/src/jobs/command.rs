@@ -2,10 +2,11 @@
 
 use std::{array, collections::BTreeSet};
 
+use distlock_core::Holder;
 use jiff::Timestamp;
 use unicode_width::UnicodeWidthStr;
 
-use super::job::{Job, find_keys};
+use super::job::{Job, Listing, find_keys};
 use crate::{
     args::JobsOptions,
     failure::Failure,
@@ -13,7 +14,7 @@ use crate::{
     key_text::shown_key,
     output,
     server::Servers,
-    text::{format_duration, terminal_width, wrap},
+    text::{Table, format_duration, terminal_width, wrap},
 };
 
 /// The width of the table if standard output is not a terminal.
@@ -28,7 +29,7 @@ pub(crate) async fn run(servers: &Servers, options: &JobsOptions) -> Result<u8, 
     let manager = servers.connect().await?;
     let mut keys = BTreeSet::new();
     let scanned = find_keys(&manager, &options.prefix, &mut keys).await;
-    let jobs = Job::read_all(&manager, &keys).await?;
+    let Listing { jobs, error } = Listing::read(&manager, &keys).await?;
     if options.json {
         for job in &jobs {
             output::print(&format!("{}\n", job.to_json()))?;
@@ -36,8 +37,10 @@ pub(crate) async fn run(servers: &Servers, options: &JobsOptions) -> Result<u8, 
     } else if !jobs.is_empty() {
         output::print(&render(&jobs, terminal_width().unwrap_or(DEFAULT_WIDTH)))?;
     }
-    // A damaged record fails the scan at its end, and must not hide the jobs.
-    scanned?;
+    // A damaged record or a denied key must not hide the other jobs, so the errors come last.
+    if let Some(error) = scanned.err().or(error) {
+        return Err(error.into());
+    }
     if jobs.is_empty() {
         output::hint(&format!(
             "no scheduled jobs{}; if your service has a namespace, set `?namespace=..` in the URL",
@@ -55,6 +58,9 @@ fn render(jobs: &[Job], width: usize) -> String {
     let lines = || rows.iter().flatten().chain([&header]);
     let times: [_; 3] = array::from_fn(|at| lines().map(|line| line.1[at].width()).max().unwrap_or(0));
     let room = width.saturating_sub(times.iter().map(|time| time + GAP).sum());
+    if rows.iter().any(|[_, (state, _)]| state.width() > room) {
+        return render_blocks(jobs, rows, width);
+    }
     let first = lines().map(|line| line.0.width()).filter(|first| *first <= room).max().unwrap_or(0);
 
     let render_line = |(name, cells): &Line| {
@@ -73,13 +79,27 @@ fn render(jobs: &[Job], width: usize) -> String {
     for (job, row) in jobs.iter().zip(&rows) {
         text.extend(row.iter().flat_map(render_line));
         if let Some(holder) = &job.holder {
-            let age =
-                if holder.since.is_some() { format!(" for {}", format_age(holder)) } else { String::new() };
-            let held = format!("held by {}{age}", format_holder(holder));
+            let held = format!("held by {}", format_holder_and_age(holder));
             text.extend(wrap(&held, width.saturating_sub(GAP)).iter().map(|line| format!("  {line}")));
         }
     }
     text.join("\n") + "\n"
+}
+
+/// Renders one line for each value, for a terminal that is too narrow for the table.
+fn render_blocks(jobs: &[Job], rows: Vec<[Line; 2]>, width: usize) -> String {
+    let rows = jobs.iter().zip(rows).map(|(job, [(key, times), (state, distances)])| {
+        let times = times.iter().zip(distances).map(|(time, distance)| format!("{time} {distance}"));
+        let holder = job.holder.as_ref().map_or_else(|| "-".to_owned(), format_holder_and_age);
+        [key, state].into_iter().chain(times).chain([holder]).map(|cell| cell.trim().to_owned()).collect()
+    });
+    Table { columns: &["JOB", "STATE", "FINISHED", "DUE", "LAST SEEN", "HOLDER"], rows: rows.collect() }
+        .in_blocks(width)
+}
+
+fn format_holder_and_age(holder: &Holder) -> String {
+    let name = format_holder(holder);
+    if holder.since.is_some() { format!("{name} for {}", format_age(holder)) } else { name }
 }
 
 /// Returns the job's key with its times, and its state with their distances from now.

@@ -6,7 +6,7 @@ use distlock_core::{
     __private::{parse_schedule_key, schedule_key},
     Holder, JobStatus, LockError, LockManager,
 };
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{StreamExt, stream};
 use jiff::{SignedDuration, Timestamp, ZonedDateTime};
 use serde_json::{Value, json};
 
@@ -24,15 +24,26 @@ const ABANDONED_AFTER: SignedDuration = SignedDuration::from_mins(12);
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum State {
     Idle,
-    /// The job's key is held.
+    /// The job's key is held, or an instance is about to start or to record a run.
     Running,
     /// A run is due, but is not running.
     Late,
-    /// No instance has stored the progress for a long time, and none is in a turn.
+    /// No instance has stored the progress for a long time.
     NoInstance,
 }
 
 impl State {
+    fn between_runs(status: &JobStatus) -> Self {
+        let age_of = |time: &ZonedDateTime| Timestamp::now().duration_since(time.timestamp());
+        if age_of(&status.last_seen) > ABANDONED_AFTER {
+            Self::NoInstance
+        } else if age_of(&status.due) > LATE_AFTER {
+            Self::Late
+        } else {
+            Self::Idle
+        }
+    }
+
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Idle => "idle",
@@ -55,33 +66,46 @@ pub(crate) struct Job {
     pub(crate) holder: Option<Holder>,
 }
 
-impl Job {
-    /// Reads the jobs with these keys, in order, and omits any key that is no job.
-    pub(crate) async fn read_all(
-        manager: &LockManager,
-        keys: &BTreeSet<String>,
-    ) -> Result<Vec<Self>, LockError> {
-        let reads = stream::iter(keys).map(|key| Self::read(manager, key)).buffered(MAX_CONCURRENT_READS);
-        reads.try_filter_map(async |job| Ok(job)).try_collect().await
-    }
+/// The jobs that could be read.
+pub(crate) struct Listing {
+    pub(crate) jobs: Vec<Job>,
+    /// Why another job could not be read, for example because the ACL denies its key.
+    pub(crate) error: Option<LockError>,
+}
 
+impl Listing {
+    /// Reads the jobs with these keys, in order, and omits any key that is no job. Fails in an outage, and if the errors have
+    /// left no job.
+    pub(crate) async fn read(manager: &LockManager, keys: &BTreeSet<String>) -> Result<Self, LockError> {
+        let mut reads = stream::iter(keys).map(|key| Job::read(manager, key)).buffered(MAX_CONCURRENT_READS);
+        let (mut jobs, mut first_error) = (Vec::new(), None);
+        while let Some(read) = reads.next().await {
+            match read {
+                Ok(job) => jobs.extend(job),
+                Err(error) if is_outage(&error) => return Err(error),
+                Err(error) => _ = first_error.get_or_insert(error),
+            }
+        }
+        match first_error {
+            Some(error) if jobs.is_empty() => Err(error),
+            error => Ok(Self { jobs, error }),
+        }
+    }
+}
+
+impl Job {
     async fn read(manager: &LockManager, key: &str) -> Result<Option<Self>, LockError> {
         let holder_of = async |key: &str| Ok(manager.inspect(key).await?.filter(|holder| !is_done(holder)));
-        let Some(status) = manager.job_status(key).await? else { return Ok(None) };
+        let Some(mut status) = status_of(manager, key).await? else { return Ok(None) };
         let holder = holder_of(key).await?;
-        let age_of = |time: &ZonedDateTime| Timestamp::now().duration_since(time.timestamp());
-        let state = if holder.is_some() {
-            State::Running
-        } else if age_of(&status.last_seen) > ABANDONED_AFTER
-            // A turn outlasts the job's key, by up to a TTL if the run has crashed or blocks its thread.
-            && holder_of(&schedule_key(key)).await?.is_none()
-        {
-            State::NoInstance
-        } else if age_of(&status.due) > LATE_AFTER {
-            State::Late
-        } else {
-            State::Idle
-        };
+        let mut state = if holder.is_some() { State::Running } else { State::between_runs(&status) };
+        if state.needs_attention() {
+            // A run may have just ended. Its turn outlasts the job's key, and only ends when the new progress is stored. So
+            // this reads the turn first.
+            let is_in_turn = holder_of(&schedule_key(key)).await?.is_some();
+            status = status_of(manager, key).await?.unwrap_or(status);
+            state = if is_in_turn { State::Running } else { State::between_runs(&status) };
+        }
         Ok(Some(Self { key: key.to_owned(), state, status, holder }))
     }
 
@@ -111,6 +135,20 @@ impl Job {
             "holder": self.holder.as_ref().map(json::holder),
         })
     }
+}
+
+/// Reads the status of a key that a listing has found, and that may be no job's.
+pub(super) async fn status_of(manager: &LockManager, key: &str) -> Result<Option<JobStatus>, LockError> {
+    match manager.job_status(key).await {
+        // Without a namespace, a listing includes the keys of all namespaces, which can be too long.
+        Err(LockError::InvalidKey { .. }) => Ok(None),
+        status => status,
+    }
+}
+
+/// Returns `true` if the error concerns the whole store, and not one key.
+pub(crate) fn is_outage(error: &LockError) -> bool {
+    matches!(error, LockError::Store { source, .. } if source.is_transient())
 }
 
 /// Adds the keys with the prefix that may be jobs to `keys`. This scans the whole store.

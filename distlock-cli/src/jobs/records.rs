@@ -12,8 +12,8 @@ use distlock_core::{
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use jiff::{SignedDuration, Timestamp};
 
-use super::job::MAX_CONCURRENT_READS;
-use crate::holder_text::is_done;
+use super::job::{MAX_CONCURRENT_READS, status_of};
+use crate::{holder_text::is_done, key_text::shown_key};
 
 /// A run starts at most a year late, and its record lasts for at most a year. An older "time" is a user's own number, as in
 /// `invoices:42` beside the job `invoices`.
@@ -40,7 +40,7 @@ pub(crate) async fn job_with_progress_at<'a>(
     key: &'a str,
 ) -> Result<Option<&'a str>, LockError> {
     let Some(job) = parse_schedule_key(key) else { return Ok(None) };
-    Ok(manager.job_status(job).await?.map(|_| job))
+    Ok(status_of(manager, job).await?.map(|_| job))
 }
 
 /// The latest finished run of some jobs. No run up to that one starts again, even without its record.
@@ -54,15 +54,23 @@ impl FinishedRuns {
     ) -> Result<Self, LockError> {
         let jobs: BTreeSet<_> = keys.into_iter().filter_map(|key| Some(recent_run(key)?.0)).collect();
         let reads = stream::iter(jobs).map(async |job| {
-            let finished = manager.job_status(job).await?.and_then(|status| status.finished);
+            let finished = status_of(manager, job).await?.and_then(|status| status.finished);
             Ok(finished.map(|time| (job.to_owned(), time.timestamp())))
         });
         reads.buffered(MAX_CONCURRENT_READS).try_filter_map(async |job| Ok(job)).try_collect().await.map(Self)
     }
 
-    /// Returns `true` if `key` is that of a run which its job will not start again.
-    pub(crate) fn contains(&self, key: &str) -> bool {
-        recent_run(key).is_some_and(|(job, due)| self.0.get(job).is_some_and(|finished| due <= *finished))
+    /// Describes the effect of removing the key's record, if the key is that of a run which its job will not start again.
+    ///
+    /// The text names the job, because other code may use the same key with `once`, and would run again.
+    pub(crate) fn describe_removal(&self, key: &str) -> Option<String> {
+        let (job, due) = recent_run(key)?;
+        (due <= *self.0.get(job)?).then(|| {
+            format!(
+                "repeats nothing in the scheduled job `{}`, which has moved past that time",
+                shown_key(job)
+            )
+        })
     }
 }
 

@@ -60,7 +60,7 @@ fn row_to_json(Row { lock, ttl }: &Row, filter: &str, runs: &FinishedRuns) -> Va
     object["started_unix_ms"] = lock.first().started.and_then(unix_millis).into();
     object["remaining_ms"] = lock.next_to_expire().remaining.map(millis).into();
     object["ttl_ms"] = ttl.map(millis).into();
-    object["is_finished_run"] = runs.contains(lock.key()).into();
+    object["removal"] = runs.describe_removal(lock.key()).into();
     if lock.is_semaphore() {
         object["summary"] = lock.format_holders().into();
         object["holder_count"] = lock.holders().len().into();

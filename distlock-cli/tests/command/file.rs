@@ -27,6 +27,13 @@ async fn hold(directory: &TempDir) -> Running {
     Running::start(distlock_at(&url, &arguments).stdin(Stdio::piped())).await
 }
 
+/// Stores a record for the key `damaged` in an empty directory, and truncates its file.
+pub(crate) async fn store_damaged_record(directory: &TempDir) {
+    call(directory, "run damaged --once 1h -- true").await;
+    let first_in = |folder| fs::read_dir(folder).unwrap().next().unwrap().unwrap().path();
+    fs::write(first_in(first_in(directory.locks().join("records"))), "").unwrap();
+}
+
 #[tokio::test]
 async fn run_who_ls_and_break_share_the_directory() {
     let directory = TempDir::new();
@@ -53,9 +60,7 @@ async fn run_who_ls_and_break_share_the_directory() {
 #[tokio::test]
 async fn a_damaged_record_hides_no_other_from_ls_and_forget_removes_it() {
     let directory = TempDir::new();
-    call(&directory, "run damaged --once 1h -- true").await;
-    let first_in = |folder| fs::read_dir(folder).unwrap().next().unwrap().unwrap().path();
-    fs::write(first_in(first_in(directory.locks().join("records"))), "").unwrap();
+    store_damaged_record(&directory).await;
     call(&directory, "run intact --once 1h -- true").await;
     let listed = call(&directory, "ls --done").await;
     assert!(listed.stdout.contains("intact") && listed.stderr.contains("is damaged"), "{}", listed.stderr);

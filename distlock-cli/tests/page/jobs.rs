@@ -78,6 +78,18 @@ async fn the_keyboard_opens_the_jobs_and_an_outage_marks_them_as_out_of_date() {
 }
 
 #[tokio::test]
+async fn a_job_that_cannot_be_read_is_named_above_the_others() {
+    let load = Load::start().await;
+    load.schedule("cleanup", Run::Succeeds).await;
+    load.schedule("broken", Run::Succeeds).await;
+    load.server.command::<()>(&["HSET", "lock:broken", "a", "b"]).await;
+    let browser = open(&load, "jobs").await;
+    browser.wait_to_see("a job may be missing").await;
+    assert_eq!(browser.eval(KEYS).await, "cleanup");
+    browser.close().await;
+}
+
+#[tokio::test]
 async fn the_records_have_the_runs_and_no_progress_to_remove() {
     let load = Load::start().await;
     load.schedule("invoices", Run::Hangs).await;

@@ -182,7 +182,8 @@ impl Load {
     pub(crate) async fn schedule_one_of_each(&self) {
         self.schedule("cleanup", Run::Succeeds).await;
         self.schedule("invoices", Run::Hangs).await;
-        self.schedule("exports", Run::Fails).await;
+        // Without retries, this job never shows as running.
+        self.schedule("exports", Run::Fails).await.drain(SOON).await;
         self.schedule("reminders", Run::Succeeds).await.drain(SOON).await;
         // This progress was last stored two hours ago.
         let age = "redis.call('EXPIRE', redis.call('KEYS', 'lock:reminders:schedule\\31d*')[1], (366 * 24 - 2) * 3600)";

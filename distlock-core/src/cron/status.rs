@@ -41,8 +41,8 @@ impl LockManager {
     ///
     /// This takes one request and no lock, and works in any program that has the job's store and namespace.
     ///
-    /// Returns `None` if no instance has had that job in the last 366 days. It also does for up to five minutes after the
-    /// job's progress was lost or deleted.
+    /// Returns `None` if no instance has had that job in the last 366 days. It also does after the job's progress was
+    /// lost or deleted, for up to five minutes or until the current run has ended.
     ///
     /// # Errors
     /// - [`LockError::InvalidKey`] if the key is empty or too long.

@@ -5,8 +5,10 @@ use test_support::{PostgresServer, RedisServer, TempDir};
 
 use super::service::{DAY, Service};
 use crate::{
+    file::store_damaged_record,
     process::{Running, distlock_at},
     terminal::Screen,
+    ui::Ui,
 };
 
 async fn complete(service: &Service, key: &str) {
@@ -67,12 +69,15 @@ async fn who_break_and_forget_name_the_progress() {
 }
 
 #[tokio::test]
-async fn forget_only_says_that_it_repeats_nothing_of_a_finished_run() {
+async fn only_removing_a_finished_runs_record_is_said_to_repeat_nothing() {
     let server = RedisServer::start();
     let (service, _instance) = Service::with_finished_run(&server.url_with_long_timeouts(), "invoices").await;
     let finished = service.run_key(&service.latest);
-    let removed = service.succeeds(&["forget", &finished]).await;
-    assert!(removed.contains("this repeats nothing") && !removed.contains("run again"), "{removed}");
+    let advice = service.distlock(&["break", &finished]).await.stderr;
+    for text in [advice, service.succeeds(&["forget", &finished]).await] {
+        assert!(text.contains("repeats nothing in the scheduled job `invoices`"), "{text}");
+        assert!(!text.contains("run again"), "{text}");
+    }
 
     let skipped = service.run_key(&(&service.latest + DAY));
     let of_no_job = finished.replace("invoices", "other");
@@ -81,4 +86,44 @@ async fn forget_only_says_that_it_repeats_nothing_of_a_finished_run() {
         let removed = service.succeeds(&["forget", key]).await;
         assert!(removed.ends_with("; it can run again\n"), "{removed}");
     }
+}
+
+#[tokio::test]
+async fn a_job_that_the_acl_denies_hides_no_other() {
+    let server = RedisServer::start();
+    for key in ["ours", "theirs"] {
+        Service::with_missed_run(&server.url_with_long_timeouts(), key).await;
+    }
+    server.command::<()>(&["ACL", "SETUSER", "us", "on", ">secret", "~lock:ours*", "&*", "+@all"]).await;
+    let ours = Service::new(&server.url_with_long_timeouts().replace("://", "://us:secret@"), "ours");
+    assert_listed_with_error(&ours, "theirs:schedule").await;
+    assert_eq!(ours.jobs("our").await.len(), 1);
+}
+
+#[tokio::test]
+async fn a_damaged_record_hides_no_job() {
+    let directory = TempDir::new();
+    store_damaged_record(&directory).await;
+    let service = Service::with_missed_run(&directory.lock_url(), "nightly").await;
+    assert_listed_with_error(&service, "is damaged").await;
+}
+
+/// Asserts that the command and the page show the service's job, and an error.
+async fn assert_listed_with_error(service: &Service, error: &str) {
+    let listed = service.distlock(&["jobs"]).await;
+    assert_eq!((listed.status, keys_in(&listed.stdout)[0]), (69, &*service.key), "{}", listed.stderr);
+    assert!(listed.stderr.contains(error), "{}", listed.stderr);
+    let view = Ui::start(&service.url, &[]).await.view_at("view?show=jobs", |_| true).await;
+    assert_eq!(view["rows"][0]["key"], service.key, "{view}");
+    assert!(view["incomplete"].as_str().is_some_and(|text| text.contains(error)), "{view}");
+}
+
+#[tokio::test]
+async fn an_overlong_key_of_another_namespace_is_listed_as_a_record() {
+    let server = RedisServer::start();
+    let url = server.url_with_long_timeouts();
+    complete(&Service::new(&url, "none"), &format!("{}:schedule", "a".repeat(4_085))).await;
+    let everything = Service::new(&format!("{url}&namespace="), "none");
+    assert!(everything.jobs("").await.is_empty());
+    assert_eq!(keys_in(&everything.succeeds(&["ls", "--done"]).await).len(), 1);
 }

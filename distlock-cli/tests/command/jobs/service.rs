@@ -163,8 +163,10 @@ impl Service {
     pub(super) async fn wait_for(&self, is_wanted: impl Fn(&Value) -> bool) -> Value {
         let polling = async {
             loop {
-                let jobs = self.jobs("").await;
-                if let Some(job) = jobs.into_iter().find(|job| job["key"] == self.key && is_wanted(job)) {
+                // The listing may also report an error of another key.
+                let lines = self.distlock(&["jobs", "--json"]).await.stdout;
+                let mut jobs = lines.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+                if let Some(job) = jobs.find(|job| job["key"] == self.key && is_wanted(job)) {
                     return job;
                 }
                 sleep(Duration::from_millis(50)).await;

@@ -1,10 +1,13 @@
 //! `distlock jobs` is right in each state of a job, and on each store.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
-use test_support::{PostgresServer, RedisCluster, RedisServer, TempDir, eventually};
+use test_support::{
+    PostgresServer, RedisCluster, RedisServer, RewritingProxy, TempDir, Words, eventually, in_time,
+};
+use tokio::{runtime::Handle, sync::SetOnce, task::block_in_place};
 
 use super::service::{DAY, EVERY_SECOND, Service, daily_at, time_of};
 use crate::{
@@ -117,9 +120,39 @@ async fn a_hung_job_is_only_without_an_instance_when_its_locks_have_expired() {
     instance.kill().await;
     // The job's own key can expire before its turn, which another instance may be waiting for.
     server.expire("lock:nightly").await;
-    service.assert_is("late", None, &due).await;
+    assert!(service.assert_is("running", None, &due).await["holder"].is_null());
     server.expire("lock:nightly:schedule").await;
     service.assert_is("no instance", None, &due).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_long_run_that_ends_during_the_listing_is_neither_late_nor_without_an_instance() {
+    let server = RedisServer::start();
+    let service = Service::with_missed_run(&server.url_with_long_timeouts(), "nightly").await;
+    let mut instance = service.start();
+    instance.next_run().await;
+    service.age_progress(&server, 50).await;
+
+    // The run ends after the CLI has read the progress, and before it reads the holder.
+    let (has_arrived, has_ended) = (Arc::new(SetOnce::new()), Arc::new(SetOnce::new()));
+    let (arrival, end) = (Arc::clone(&has_arrived), Arc::clone(&has_ended));
+    let delay_holder = move |words: Words| {
+        if words.last().is_some_and(|key| key == b"lock:nightly") {
+            let _ = arrival.set(());
+            block_in_place(|| Handle::current().block_on(in_time(SOON, end.wait())));
+        }
+        words
+    };
+    let proxy = RewritingProxy::to(server.port(), delay_holder).await;
+    let ending = async {
+        in_time(SOON, has_arrived.wait()).await;
+        instance.finish_run().await;
+        service.succeeds(&["wait", "nightly:schedule"]).await;
+        has_ended.set(()).unwrap();
+    };
+    let mut listing = distlock_at(&format!("{}?{TIMEOUTS}", proxy.url()), &["jobs", "--json"]);
+    let ((), listed) = tokio::join!(ending, outcome(&mut listing));
+    assert_eq!(serde_json::from_str::<Value>(&listed.stdout).unwrap()["state"], "idle", "{}", listed.stdout);
 }
 
 #[tokio::test]

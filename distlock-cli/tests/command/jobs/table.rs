@@ -59,3 +59,14 @@ async fn a_terminal_gets_a_hint_if_there_are_no_jobs() {
         screen.text().contains("no scheduled jobs with the prefix `night`; if your service has a namespace")
     );
 }
+
+#[tokio::test]
+async fn a_narrow_terminal_gets_one_value_on_each_line() {
+    let server = RedisServer::start();
+    let service = Service::with_missed_run(&server.url_with_long_timeouts(), "nightly").await;
+    let mut screen = Screen::distlock(&["jobs"], &service.url, 24, 40);
+    assert_eq!(screen.exited().await, 0);
+    let due = service.latest.strftime("%b %d %H:%M +0545");
+    let start = format!("JOB: nightly\nSTATE: LATE\nFINISHED: -\nDUE: {due} 3h ");
+    assert!(screen.text().starts_with(&start), "{}", screen.text());
+}
