@@ -1,4 +1,4 @@
--- The tables as the previous release of the example created them.
+-- The tables as an earlier release of the example created them.
 CREATE TABLE IF NOT EXISTS subscriptions (customer bigint PRIMARY KEY, price bigint NOT NULL);
 CREATE TABLE IF NOT EXISTS charges (
     key text PRIMARY KEY, -- also the provider's idempotency key

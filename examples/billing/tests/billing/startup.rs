@@ -29,7 +29,7 @@ async fn an_instance_starts_during_a_vacuum_or_a_backfill() {
 }
 
 #[tokio::test]
-async fn a_database_of_the_previous_release_keeps_working() {
+async fn a_database_of_an_earlier_release_keeps_working() {
     let (_redis, service) = Service::on_redis().await;
     service.postgres.execute("DROP SCHEMA public CASCADE; CREATE SCHEMA public").await;
     service.postgres.execute(include_str!("previous_schema.sql")).await;
