@@ -35,7 +35,7 @@ mod status {
     use tower::ServiceExt;
 
     use super::{Database, HOUR, start_nightly_job};
-    use crate::recipes::fake_jiff;
+    use crate::recipes::cron_clock;
 
     include!("short/job_status.rs");
 
@@ -52,8 +52,8 @@ mod status {
         let [worker, api] = [(); 2].map(|()| LockManager::builder().store(store.clone()).build().unwrap());
         assert_eq!(get_status(&api).await, Value::Null);
 
-        fake_jiff::set("2026-07-01T12:00:00Z");
-        worker.set_cron_clock(fake_jiff::micros);
+        cron_clock::set("2026-07-01T12:00:00Z");
+        worker.set_cron_clock(cron_clock::micros);
         start_nightly_job(&worker, Database::with_old_rows(1)).unwrap();
         sleep(HOUR).await;
         let status = get_status(&api).await;
