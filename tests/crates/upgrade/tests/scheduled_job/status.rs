@@ -16,6 +16,7 @@ const FUTURE_NIGHT: i32 = 30_000;
 #[derive(Clone, Copy)]
 enum State {
     Idle,
+    /// A late job counts as running during a turn, so this state needs the instances to have stopped.
     Late,
     Running(Version),
 }
@@ -68,8 +69,10 @@ async fn a_job_of_the_previous_release_has_a_status_from_its_first_run_on() {
     assert_status(&service, since, State::Running(Version::Old), None, 1).await;
     service.let_runs_finish();
     service.take_turns().await;
+    service.drain_oldest().await;
     assert_status(&service, since, State::Late, Some(1), 2).await;
 
+    service.start(Version::Old).await;
     service.pass_night(FUTURE_NIGHT);
     service.take_turns().await;
     assert_status(&service, since, State::Idle, Some(FUTURE_NIGHT), FUTURE_NIGHT + 1).await;
@@ -83,9 +86,11 @@ async fn the_status_of_a_shared_job_follows_whichever_version_runs_it() {
         service.start(from).await;
         service.start(to).await;
         service.take_turns().await;
+        service.drain_oldest().await;
+        service.drain_oldest().await;
         assert_status(&service, since, State::Late, None, 1).await;
 
-        service.drain_oldest().await;
+        service.start(to).await;
         service.hold_runs();
         service.pass_night(1);
         assert_eq!(service.next_start().await, [starts(to, 1)]);
