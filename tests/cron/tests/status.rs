@@ -35,7 +35,7 @@ async fn a_job_that_keeps_failing_keeps_its_last_success_and_its_due_time() {
     let healthy = (Some(time("2027-01-09T03:00Z")), time("2027-01-10T03:00Z"));
     assert_eq!(times(&service).await, healthy);
     // The record of the successful run expires after three days.
-    service.plan([Outcome::Fails; 2_000]);
+    service.plan(std::iter::repeat_n(Outcome::Fails, 2_000));
     sleep(5 * DAY).await;
     assert_eq!(times(&service).await, healthy);
     let last_seen = status(&service).await.unwrap().last_seen;

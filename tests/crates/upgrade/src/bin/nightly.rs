@@ -19,7 +19,7 @@ use std::{
 use distlock::LockManager;
 use tokio::time::sleep;
 
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 
 fn append_to_journal(folder: &Path, line: &str) -> io::Result<()> {
     // One write keeps the lines of two processes apart.
