@@ -5,6 +5,7 @@ use test_support::{PostgresServer, RedisServer, TempDir};
 
 use super::service::{DAY, Service};
 use crate::{
+    BULK,
     file::store_damaged_record,
     process::{Running, distlock_at},
     terminal::Screen,
@@ -38,7 +39,7 @@ async fn only_the_progress_is_left_out(url: &str) {
     assert_eq!(serde_json::from_str::<Value>(&objects).unwrap()["key"], "nightly:schedule");
 
     let mut screen = Screen::distlock(&["top", "--done"], url, 24, 100);
-    screen.wait_for(|text| text.contains(&run) && text.contains("user:7:schedule")).await;
+    screen.wait_within(BULK, |text| text.contains(&run) && text.contains("user:7:schedule")).await;
     let text = screen.text();
     assert!(text.contains("completion records 3") && !text.contains("nightly:schedule"), "{text}");
 }

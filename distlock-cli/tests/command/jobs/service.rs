@@ -9,8 +9,8 @@ use test_support::{RedisServer, in_time};
 use tokio::{io::AsyncWriteExt, process::Command, time::sleep};
 
 use crate::{
-    SOON,
-    process::{Outcome, Running, distlock_at, outcome},
+    BULK,
+    process::{Outcome, Running, distlock_at, outcome_within},
 };
 
 pub(super) const DAY: SignedDuration = SignedDuration::from_hours(24);
@@ -143,8 +143,9 @@ impl Service {
         format!("{}:{}", self.key, due.timestamp().as_second())
     }
 
+    /// Runs the CLI. In a directory, a listing reads all 256 shards, which takes as long as a scan of thousands of keys.
     pub(super) async fn distlock(&self, arguments: &[&str]) -> Outcome {
-        outcome(&mut distlock_at(&self.url, arguments)).await
+        outcome_within(BULK, &mut distlock_at(&self.url, arguments)).await
     }
 
     /// Runs the CLI, and returns its output.
@@ -172,7 +173,7 @@ impl Service {
                 sleep(Duration::from_millis(50)).await;
             }
         };
-        in_time(SOON, polling).await
+        in_time(BULK, polling).await
     }
 
     /// Asserts the job's state, its finished run and its due time, and returns the job.
